@@ -1,5 +1,6 @@
 //! Applies staged changes to a ring: membership changes first, then placement and bucket changes. The
-//! preference lists come last, because they depend on both.
+//! preference lists come last, because they depend on both. Only then are the nodes divided into shards, so
+//! no change can apply to a part of a node.
 //!
 //! A bucket has the same placement id in the old and the new ring; only the id's replica counts differ. If a
 //! changed bucket shares its id with unchanged buckets, it gets a new id, which is added to both rings.
@@ -13,7 +14,8 @@ use crate::{
     member::{Member, check_name},
     partition::PartitionCount,
     placement::{Placement, PlacementRule, SiteCounts},
-    ring::{Ring, RingError},
+    ring::{Ring, RingError, Sharding},
+    shard::ShardCount,
     site_preference_lists::Balancing,
     staged_changes::{Change, StagedChanges, Target},
 };
@@ -42,6 +44,11 @@ pub enum PlanError {
              and twice or half the current count"
     )]
     Partitions(u32),
+    /// Several shards are staged for a ring of one node.
+    #[error(
+        "a ring of one node has one shard; add nodes, or withdraw the change with quorate ring unstage"
+    )]
+    ShardsOfSoleNode,
     /// The changes do not lead to a valid ring.
     #[error(transparent)]
     Ring(#[from] RingError),
@@ -77,6 +84,7 @@ pub(crate) struct PlannedTopology {
     /// How each site of the new ring was balanced.
     pub(crate) balancing: BTreeMap<String, Balancing>,
     replacements: BTreeMap<NodeId, NodeId>,
+    sharding: Sharding,
 }
 
 impl PlannedTopology {
@@ -91,7 +99,9 @@ impl PlannedTopology {
         }
         let MemberChanges { ring, dead, replacements } = apply_member_changes(config, staged)?;
         let (old, balancing) = (config.ring.clone(), BTreeMap::new());
-        let mut applied = Self { old, ring, dead, buckets, balancing, replacements };
+        let shards = staged.shards().unwrap_or_else(|| old.shards());
+        let sharding = Sharding::new(ring.members(), shards, ring.partitions())?;
+        let mut applied = Self { old, ring, dead, buckets, balancing, replacements, sharding };
         for change in staged.changes() {
             if let Change::Placement(name, counts) = change {
                 applied.define_named_placement(name, counts)?;
@@ -123,7 +133,9 @@ impl PlannedTopology {
     /// Computes the preference lists of the new ring. This takes most of the time of a plan.
     pub(crate) fn with_lists(mut self) -> Self {
         let used = self.buckets.placements_in_use();
-        self.ring.assign_lists(&self.old, &self.replacements, &used, |site| self.balancing[site]);
+        self.ring.assign_lists(&self.old, &self.sharding, &self.replacements, &used, |site| {
+            self.balancing[site]
+        });
         self
     }
 
@@ -150,7 +162,7 @@ impl PlannedTopology {
         let counts =
             self.ring.replica_counts_since(&self.old, site, &self.buckets.placements_in_use());
         let changes_replicas = counts.iter().any(|counts| counts.before != counts.after);
-        if before < after || names_member || changes_replicas {
+        if before < after || names_member || changes_replicas || staged.shards().is_some() {
             Balancing::IfUnbalanced
         } else {
             Balancing::IfNodesChange
@@ -299,10 +311,11 @@ fn with_zone_and_weight(member: &Member, zone: &str, weight: u32) -> Result<Memb
 
 /// The result of the staged changes of members and partitions.
 struct MemberChanges {
-    /// The new ring, without preference lists.
+    /// The new ring, without preference lists and shards.
     ring: Ring,
+    /// All shards of the dead nodes.
     dead: Vec<NodeId>,
-    /// Maps each replaced member to its replacement.
+    /// Maps each replaced node to its replacement.
     replacements: BTreeMap<NodeId, NodeId>,
 }
 
@@ -313,9 +326,12 @@ fn apply_member_changes(
     let old = &config.ring;
     // An operator may declare a node dead even after it has left the ring: the other members are
     // still waiting for it to hand over its records.
-    let has_left =
-        |id: NodeId| old.member(id).is_none() && config.members_of_either_ring().contains(&id);
-    let mut members = old.members().to_vec();
+    let known = config.members_of_either_ring();
+    let has_left = |name: &str| {
+        let id = NodeId::from_name(name);
+        check_name(name).is_ok() && old.member(id).is_none() && known.contains(&id)
+    };
+    let mut members: Vec<Member> = old.nodes().cloned().collect();
     let mut replacements = BTreeMap::new();
     let mut dead = Vec::new();
     let mut base = old.clone();
@@ -335,10 +351,16 @@ fn apply_member_changes(
             Change::Leave(name) => {
                 members.remove(find(&members, name)?);
             }
-            Change::Remove(name) if has_left(NodeId::from_name(name)) => {
-                dead.push(NodeId::from_name(name));
+            Change::Remove(name) => {
+                let node = if has_left(name) {
+                    NodeId::from_name(name)
+                } else {
+                    members.remove(find(&members, name)?).id
+                };
+                dead.push(node);
+                // This includes the shards that the last change has taken out of the ring.
+                dead.extend(known.iter().filter(|id| **id != node && id.shares_machine_with(node)));
             }
-            Change::Remove(name) => dead.push(members.remove(find(&members, name)?).id),
             Change::Replace(name, member) => {
                 let member = check_new(&members, member)?;
                 let at = find(&members, name)?;
@@ -359,7 +381,7 @@ fn apply_member_changes(
                 let at = find(&members, name)?;
                 members[at] = with_zone_and_weight(&members[at], zone, members[at].weight)?;
             }
-            Change::Placement(..) | Change::Bucket(..) => {}
+            Change::Shards(_) | Change::Placement(..) | Change::Bucket(..) => {}
             Change::Resize(count) => {
                 base = PartitionCount::new(*count)
                     .and_then(|partitions| base.with_partition_count(partitions))
@@ -371,6 +393,9 @@ fn apply_member_changes(
     // so it would serve reads without any data.
     if let Some(member) = members.iter().find(|member| dead.contains(&member.id)) {
         return Err(PlanError::DeadMember(member.name.clone()));
+    }
+    if members.len() == 1 && staged.shards() > Some(ShardCount::ONE) {
+        return Err(PlanError::ShardsOfSoleNode);
     }
     Ok(MemberChanges { ring: base.next_ring_without_lists(members)?, dead, replacements })
 }

@@ -24,6 +24,7 @@ use crate::{
     placement::Placement,
     rebalance::ReplicaCounts,
     ring::Ring,
+    shard::Shard,
     staged_changes::StagedChanges,
 };
 
@@ -48,7 +49,7 @@ pub struct ChangePlan {
     /// The fraction of the new ring's partition replicas that receive data.
     pub moved_share: f64,
     /// A lower bound of `moved_share` for any plan that gives each node the same number of partitions. If all
-    /// buckets have the same placement, it is the exact minimum.
+    /// buckets have the same placement and nodes have one shard, it is the exact minimum.
     pub min_moved_share: f64,
     /// What the operator should know before committing.
     pub warnings: Vec<String>,
@@ -106,6 +107,9 @@ impl ChangePlan {
         let PlannedTopology { old, ring, .. } = &planned;
         let used = planned.buckets.placements_in_use();
         let Movement { moves, nodes, moved_ranges } = Movement::new(old, ring, used.clone());
+        let digest = Self::digest_of(old, ring, &planned.dead);
+        // Shares and redundancy are properties of whole nodes.
+        let (old, ring) = (&*old.by_node(), &*ring.by_node());
         let ranges = u64::from(movement::ranges(old, ring).count());
         let owners = |site| used.iter().map(|id| ring.owner_count(site, *id)).max().unwrap_or(0);
         let replicas = ranges * ring.sites().map(owners).sum::<usize>() as u64;
@@ -117,7 +121,7 @@ impl ChangePlan {
             fewest_moves += fewest.max().unwrap_or(0);
             warnings.extend(redundancy_warnings(ring, site, &used));
             for replicas in counts.iter().map(|counts| counts.after).collect::<BTreeSet<_>>() {
-                warnings.extend(weight_warnings::explain_shares(&planned, site, replicas));
+                warnings.extend(weight_warnings::explain_shares(&planned, ring, site, replicas));
             }
         }
         warnings.extend(data_loss_warnings(config, &planned.dead));
@@ -127,7 +131,7 @@ impl ChangePlan {
             moved_share: ratio(moved_ranges, replicas),
             min_moved_share: ratio(fewest_moves as u64, replicas),
             under_replicated,
-            digest: Self::digest_of(old, ring, &planned.dead),
+            digest,
             ring: planned.ring,
             old: planned.old,
             buckets: planned.buckets,
@@ -245,14 +249,16 @@ fn is_majority_dead(dead: &[NodeId], old: &Ring) -> bool {
 fn data_loss_warnings(config: &ClusterConfig, dead: &[NodeId]) -> Vec<String> {
     let mut warnings = Vec::new();
     let name = |node: &NodeId| config.member(*node).map_or("", |member| member.name.as_str());
-    for name in dead.iter().map(name) {
+    let is_node =
+        |id: &&NodeId| config.member(**id).is_none_or(|member| member.shard == Shard::FIRST);
+    let names: Vec<&str> = dead.iter().filter(is_node).map(name).collect();
+    for name in &names {
         warnings.push(format!(
             "data that only {name} holds is lost: writes that only this node acknowledged, and \
              writes that the other replicas have since lost"
         ));
     }
     if is_majority_dead(dead, &config.ring) {
-        let names: Vec<&str> = dead.iter().map(name).collect();
         warnings.push(format!(
             "a majority of the members is being removed as dead: this needs commit --force. Stop \
              {} first, and keep them stopped. If they are only behind a network partition, both \

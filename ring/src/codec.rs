@@ -12,6 +12,7 @@ use crate::{
     partition::PartitionCount,
     placement::{Placement, PlacementRule, SiteCounts},
     ring::Ring,
+    shard::ShardCount,
     site_preference_lists::{self, SitePreferenceLists, members_by_site},
 };
 
@@ -102,6 +103,9 @@ impl Ring {
         let [replicas_max] = take_array(&mut rest)?;
         let previous_hash = u128::from_le_bytes(take_array(&mut rest)?);
         let members = decode_members(&mut rest)?;
+        let shards = count_shards(&members)
+            .filter(|shards| shards.partitions_per_shard(partitions).is_some())
+            .ok_or(RingDecodeError::Corrupt)?;
         let home_site = decode_string(&mut rest)?.to_owned();
         let mut rules = BTreeMap::new();
         for _ in 0..u8::from_le_bytes(take_array(&mut rest)?) {
@@ -115,13 +119,16 @@ impl Ring {
         }
         let mut tables = Vec::new();
         for (site, site_members) in members_by_site(&members) {
-            let length = site_preference_lists::list_length(site_members.len(), replicas_max);
+            let length = site_preference_lists::list_length(
+                shards.whole_nodes(site_members.len()),
+                replicas_max,
+            );
+            let per_shard = partitions.count() as usize * length / usize::from(shards.get());
             let mut lists = Vec::new();
-            for _ in 0..partitions.count() as usize * length {
+            for shard in shards.iter().flat_map(|shard| std::iter::repeat_n(shard, per_shard)) {
                 let member = members.get(usize::from(u16::from_le_bytes(take_array(&mut rest)?)));
-                lists.push(
-                    member.filter(|member| member.site == site).ok_or(RingDecodeError::Corrupt)?.id,
-                );
+                let member = member.filter(|member| member.site == site && member.shard == shard);
+                lists.push(member.ok_or(RingDecodeError::Corrupt)?.id);
             }
             tables.push(SitePreferenceLists { site: site.to_owned(), lists, length });
         }
@@ -135,6 +142,7 @@ impl Ring {
             epoch,
             seed,
             partitions,
+            shards,
             replicas_max,
             previous_hash,
             members,
@@ -163,7 +171,7 @@ pub(crate) fn decode_member(rest: &mut &[u8]) -> Result<Member, RingDecodeError>
     let site = decode_string(rest)?;
     let zone = decode_string(rest)?;
     let weight = u32::from_le_bytes(take_array(rest)?);
-    Ok(Member::new(name, address, zone, weight)?.with_site(site)?)
+    Ok(Member::of_any_shard(name, address, zone, weight)?.with_site(site)?)
 }
 
 pub(crate) fn encode_replica_counts(out: &mut Vec<u8>, counts: &SiteCounts) {
@@ -191,6 +199,23 @@ pub(crate) fn decode_string<'a>(bytes: &mut &'a [u8]) -> Result<&'a str, RingDec
         bytes.split_at_checked(usize::from(length)).ok_or(RingDecodeError::Corrupt)?;
     *bytes = tail;
     std::str::from_utf8(head).map_err(|_| RingDecodeError::Corrupt)
+}
+
+/// Returns the number of shards of each node; `None` unless the sorted members form whole nodes of one size.
+fn count_shards(members: &[Member]) -> Option<ShardCount> {
+    let mut nodes = members.chunk_by(|a, b| a.id.shares_machine_with(b.id));
+    let count = nodes.clone().next()?.len();
+    let shards = ShardCount::new(count.try_into().ok()?)?;
+    let is_whole = |node: &[Member]| {
+        let first = &node[0];
+        let belongs = |it: &Member| {
+            it.shard.get() < shards.get()
+                && (it.node_name(), &it.site, &it.zone, it.weight)
+                    == (first.node_name(), &first.site, &first.zone, first.weight)
+        };
+        node.len() == count && node.iter().all(belongs)
+    };
+    (nodes.all(is_whole) && (count == 1 || count < members.len())).then_some(shards)
 }
 
 fn decode_members(rest: &mut &[u8]) -> Result<Vec<Member>, RingDecodeError> {

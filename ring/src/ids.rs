@@ -8,8 +8,16 @@ use std::{fmt, io::Cursor};
 
 use serde::{Deserialize, Serialize};
 
-/// A member's id: the first 64 bits of the murmur3 hash of its name, so that every node derives the
-/// same id. A ring rejects two names that collide.
+use crate::shard::{SHARDS_MAX, Shard};
+
+/// Identifies a whole node: all its shards have the same one. Whatever must survive the loss of a machine
+/// counts these, not [`NodeId`]s.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct MachineId(u64);
+
+/// A member's id: the first 64 bits of the murmur3 hash of its node's name, so that every node derives the
+/// same id. The number of its shard is combined with the lowest four bits by exclusive or. A ring rejects two
+/// nodes whose other bits collide.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(u64);
 
@@ -21,10 +29,28 @@ impl NodeId {
     /// Never: reading from memory cannot fail.
     #[must_use]
     pub fn from_name(name: &str) -> Self {
-        let hash = murmur3::murmur3_x64_128(&mut Cursor::new(name.as_bytes()), 0)
+        let (node, shard) = Shard::split_member_name(name);
+        let hash = murmur3::murmur3_x64_128(&mut Cursor::new(node.as_bytes()), 0)
             .expect("reading from memory cannot fail");
         #[expect(clippy::cast_possible_truncation, reason = "the low half is the id")]
-        Self(hash as u64)
+        Self(hash as u64).toggle_shard(shard)
+    }
+
+    /// Turns the id of a node's first shard into that of `shard`, and back.
+    pub(crate) const fn toggle_shard(self, shard: Shard) -> Self {
+        Self(self.0 ^ shard.get() as u64)
+    }
+
+    /// Returns the node of which this member is a shard.
+    #[must_use]
+    pub const fn machine(self) -> MachineId {
+        MachineId(self.0 / SHARDS_MAX as u64)
+    }
+
+    /// True if both members are shards of one node, or the same member.
+    #[must_use]
+    pub fn shares_machine_with(self, other: Self) -> bool {
+        self.machine() == other.machine()
     }
 
     /// Wraps an id read from the wire or from disk.

@@ -41,6 +41,12 @@
 //! the share that its weight and zone call for (`fair_shares.rs`). Unlike Dynamo, Quorate stores
 //! each preference list explicitly instead of deriving it by walking the ring.
 //!
+//! # Nodes and shards
+//!
+//! A node may consist of several members, its [`Shard`]s, each of which holds a different part of the tokens.
+//! A [`NodeId`] identifies a member, and a [`MachineId`] the whole node. Rings are built and changed in terms
+//! of whole nodes, and [`Ring::by_node`] folds the shards back into them.
+//!
 //! The crate uses no IO, clocks or randomness, so every node and client computes the same placement
 //! from the same inputs.
 
@@ -57,6 +63,7 @@ mod partition_assignment;
 mod placement;
 mod rebalance;
 mod ring;
+mod shard;
 mod site_preference_lists;
 mod staged_changes;
 mod token;
@@ -69,12 +76,13 @@ pub use cluster_config::{
 };
 pub use cluster_version::{ClusterVersion, UpgradeNotFinalized};
 pub use codec::RingDecodeError;
-pub use ids::{NodeId, NodeUuid, RingEpoch};
+pub use ids::{MachineId, NodeId, NodeUuid, RingEpoch};
 pub use member::{
     DEFAULT_SITE_NAME, MEMBERS_MAX, Member, MemberError, NAME_BYTES_MAX, WEIGHT_MAX, check_address,
 };
 pub use partition::{PARTITIONS_MAX, PARTITIONS_MIN, Partition, PartitionCount};
 pub use placement::{BadCounts, DEFAULT_PLACEMENT_NAME, Placement, PlacementRule, SiteCounts};
 pub use ring::{KeyOwnersInSite, Owners, Ring, RingError};
+pub use shard::{SHARDS_MAX, Shard, ShardCount};
 pub use staged_changes::{Change, StagedChanges, Target};
 pub use token::Token;

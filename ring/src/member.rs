@@ -1,6 +1,6 @@
 //! A ring member's name, address, site, zone and weight, and their validation.
 
-use crate::ids::NodeId;
+use crate::{ids::NodeId, shard::Shard};
 
 /// The default site name.
 pub const DEFAULT_SITE_NAME: &str = "main";
@@ -13,13 +13,15 @@ pub const MEMBERS_MAX: usize = 1_000;
 /// Maximum weight of a member.
 pub const WEIGHT_MAX: u32 = 1_000;
 
-/// A node that owns, or may own, partitions.
+/// A shard of a node, which owns or may own partitions. The first shard also stands for its whole node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// The member's id, derived from its name.
     pub id: NodeId,
-    /// The name in the member's certificate.
+    /// The name in the node's certificate. All shards but the first append their number, as in `db1/3`.
     pub name: String,
+    /// Which shard of its node the member is, derived from its name.
+    pub shard: Shard,
     /// The address that the member listens on, as host:port.
     pub address: String,
     /// The member's data centre, which never changes. Quorums are counted per site.
@@ -47,13 +49,29 @@ pub enum MemberError {
 }
 
 impl Member {
-    /// Validates a member's name, address, zone and weight, and derives its id. Its site is `main`.
+    /// Validates a node's name, address, zone and weight, and returns its first shard. Its site is `main`.
     ///
     /// # Errors
     ///
     /// If an argument is malformed or out of range.
     pub fn new(name: &str, address: &str, zone: &str, weight: u32) -> Result<Self, MemberError> {
         check_name(name)?;
+        Self::of_any_shard(name, address, zone, weight)
+    }
+
+    /// Like [`new`](Self::new), but also accepts the name of a further shard, such as `db1/3`.
+    ///
+    /// # Errors
+    ///
+    /// If an argument is malformed or out of range.
+    pub fn of_any_shard(
+        name: &str,
+        address: &str,
+        zone: &str,
+        weight: u32,
+    ) -> Result<Self, MemberError> {
+        let (node, shard) = Shard::split_member_name(name);
+        check_name(node)?;
         check_name(zone)?;
         // Accept any host: a ring with a mistyped one works, because peers also dial the address from which a
         // node has connected. Such a ring must stay readable. For a new address, see `check_address`.
@@ -64,6 +82,7 @@ impl Member {
         Ok(Self {
             id: NodeId::from_name(name),
             name: name.to_owned(),
+            shard,
             address: address.to_owned(),
             site: DEFAULT_SITE_NAME.to_owned(),
             zone: zone.to_owned(),
@@ -80,6 +99,35 @@ impl Member {
         check_name(site)?;
         site.clone_into(&mut self.site);
         Ok(self)
+    }
+
+    /// Returns the name of the member's node.
+    #[must_use]
+    pub fn node_name(&self) -> &str {
+        Shard::split_member_name(&self.name).0
+    }
+
+    /// Returns the id of a shard of the member's node.
+    #[must_use]
+    pub const fn id_of_shard(&self, shard: Shard) -> NodeId {
+        self.id.toggle_shard(self.shard).toggle_shard(shard)
+    }
+
+    /// Returns a shard of the member's node. The ports of a node's shards are consecutive.
+    ///
+    /// # Errors
+    ///
+    /// If the shard's port would be out of range.
+    pub fn to_shard(&self, shard: Shard) -> Result<Self, MemberError> {
+        if shard == self.shard {
+            return Ok(self.clone());
+        }
+        let (host, port) = self.address.rsplit_once(':').unwrap_or_default();
+        let port = port.parse::<u16>().map_or(-1, i32::from);
+        let address =
+            format!("{host}:{}", port + i32::from(shard.get()) - i32::from(self.shard.get()));
+        let name = shard.member_name(self.node_name());
+        Self::of_any_shard(&name, &address, &self.zone, self.weight)?.with_site(&self.site)
     }
 }
 

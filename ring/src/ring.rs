@@ -9,16 +9,20 @@
 //!
 //! The node, not this module, decides which ring is current, agrees on the next one and moves the data.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use smallvec::SmallVec;
 
 use crate::{
     ids::{NodeId, RingEpoch},
-    member::{MEMBERS_MAX, Member},
+    member::{MEMBERS_MAX, Member, MemberError},
     partition::{Partition, PartitionCount},
     placement::{DEFAULT_PLACEMENT_NAME, Placement, PlacementRule, SiteCounts},
     rebalance::ReplicaCounts,
+    shard::{Shard, ShardCount},
     site_preference_lists::{Balancing, SiteChange, SitePreferenceLists, members_by_site},
     token::Token,
 };
@@ -52,6 +56,15 @@ pub enum RingError {
     /// Two members with the same id: one name twice, or two names whose hashes collide.
     #[error("two members have the same node id: {0:?} and {1:?}")]
     DuplicateId(String, String),
+    /// A member that is not the first shard of its node, where a whole node is expected.
+    #[error("{0:?} is only a part of a node")]
+    PartOfNode(String),
+    /// Too few partitions for this number of shards.
+    #[error("{0} shards need at least {min} partitions", min = .0.partitions_min())]
+    TooFewPartitions(ShardCount),
+    /// A node's port leaves no room for the ports of its shards.
+    #[error(transparent)]
+    ShardAddress(#[from] MemberError),
 }
 
 /// The owners of all partitions during one epoch.
@@ -60,10 +73,12 @@ pub struct Ring {
     pub(crate) epoch: RingEpoch,
     pub(crate) seed: u32,
     pub(crate) partitions: PartitionCount,
+    /// Not encoded, because it follows from the members.
+    pub(crate) shards: ShardCount,
     pub(crate) replicas_max: u8,
     /// Hash of the previous ring; zero for the first.
     pub(crate) previous_hash: u128,
-    /// The members, ordered by id.
+    /// All shards of all nodes, ordered by id. Siblings are adjacent in that order.
     pub(crate) members: Vec<Member>,
     /// The preference lists of each site, ordered by site name.
     pub(crate) tables: Vec<SitePreferenceLists>,
@@ -118,10 +133,28 @@ impl Ring {
         seed: u32,
         replicas_max: u8,
     ) -> Result<Self, RingError> {
-        let members = sorted_members(members)?;
-        let initial_table =
-            |members: Vec<_>| SitePreferenceLists::initial(&members, partitions, replicas_max);
-        let tables: Vec<_> = members_by_site(&members).into_values().map(initial_table).collect();
+        Self::initial_with_shards(members, ShardCount::ONE, partitions, seed, replicas_max)
+    }
+
+    /// Like [`initial`](Self::initial), for nodes with several shards. A sole node gets only one.
+    ///
+    /// # Errors
+    ///
+    /// Also if the shards have too few partitions or ports.
+    pub fn initial_with_shards(
+        nodes: Vec<Member>,
+        shards: ShardCount,
+        partitions: PartitionCount,
+        seed: u32,
+        replicas_max: u8,
+    ) -> Result<Self, RingError> {
+        let nodes = sorted_nodes(nodes)?;
+        let Sharding { shards, per_shard, members } = Sharding::new(&nodes, shards, partitions)?;
+        let initial_table = |nodes: Vec<_>| {
+            let part = SitePreferenceLists::initial(&nodes, per_shard, replicas_max);
+            SitePreferenceLists::from_parts(shards, |_| part.clone())
+        };
+        let tables: Vec<_> = members_by_site(&nodes).into_values().map(initial_table).collect();
         let count = |table: &SitePreferenceLists| {
             u8::try_from(table.length).unwrap_or(u8::MAX).min(DEFAULT_REPLICAS)
         };
@@ -135,6 +168,7 @@ impl Ring {
             epoch: RingEpoch::FIRST,
             seed,
             partitions,
+            shards,
             replicas_max,
             previous_hash: 0,
             members,
@@ -144,7 +178,7 @@ impl Ring {
         })
     }
 
-    /// Builds the next ring for a new member list. It moves as few replicas of a bucket with three replicas
+    /// Builds the next ring for a new list of nodes. It moves as few replicas of a bucket with three replicas
     /// as balance and zones allow.
     ///
     /// # Errors
@@ -153,13 +187,15 @@ impl Ring {
     pub fn next_ring_for_members(&self, members: Vec<Member>) -> Result<Self, RingError> {
         let mut next = self.next_ring_without_lists(members)?;
         let used = [Placement::new(DEFAULT_REPLICAS)].into();
-        next.assign_lists(self, &BTreeMap::new(), &used, |_| Balancing::IfNodesChange);
+        let sharding = Sharding::new(&next.members, self.shards, self.partitions)?;
+        next.assign_lists(self, &sharding, &BTreeMap::new(), &used, |_| Balancing::IfNodesChange);
         Ok(next)
     }
 
-    /// Begins the next ring. It is incomplete until [`assign_lists`](Self::assign_lists) has been called.
-    pub(crate) fn next_ring_without_lists(&self, members: Vec<Member>) -> Result<Self, RingError> {
-        let members = sorted_members(members)?;
+    /// Begins the next ring. Until [`assign_lists`](Self::assign_lists) has been called, it is incomplete,
+    /// and its members are whole nodes.
+    pub(crate) fn next_ring_without_lists(&self, nodes: Vec<Member>) -> Result<Self, RingError> {
+        let members = sorted_nodes(nodes)?;
         let table = |members: Vec<_>| SitePreferenceLists::unassigned(&members, self.replicas_max);
         let tables: Vec<_> = members_by_site(&members).into_values().map(table).collect();
         let home = tables.iter().find(|table| table.site == self.home_site);
@@ -168,38 +204,63 @@ impl Ring {
             previous_hash: self.hash(),
             home_site: home.unwrap_or(&tables[0]).site.clone(),
             rules: self.rules.clone(),
+            shards: ShardCount::ONE,
             members,
             tables,
             ..*self
         })
     }
 
-    /// Derives the preference lists from those of `old`, for buckets with the `used` placements.
-    /// `replacements` maps a member to the one that takes over its positions.
+    /// Divides the nodes into shards, and derives the preference lists from those of `old`, for buckets with
+    /// the `used` placements. `replacements` maps a node to the one that takes over its positions.
     pub(crate) fn assign_lists(
         &mut self,
         old: &Self,
+        sharding: &Sharding,
         replacements: &BTreeMap<NodeId, NodeId>,
         used: &BTreeSet<Placement>,
         balancing: impl Fn(&str) -> Balancing,
     ) {
+        let Sharding { shards, per_shard, .. } = *sharding;
+        let old = &*old.by_node();
         let assign = |(site, after): (&str, Vec<&Member>)| {
             let change = SiteChange {
                 before: old.members_in_site(site).collect(),
                 after,
                 replacements,
-                partitions: self.partitions,
+                partitions: per_shard,
                 replicas_max: self.replicas_max,
                 used: self.replica_counts_since(old, site, used),
                 balancing: balancing(site),
             };
             if let Some(table) = old.site_preference_lists(site) {
-                return table.after_change(&change);
+                let part = |shard| table.part_for_shard(shard, shards).after_change(&change);
+                return SitePreferenceLists::from_parts(shards, part);
             }
-            SitePreferenceLists::initial(&change.after, self.partitions, self.replicas_max)
-                .after_change(&SiteChange { before: change.after.clone(), ..change })
+            let part = SitePreferenceLists::initial(&change.after, per_shard, self.replicas_max)
+                .after_change(&SiteChange { before: change.after.clone(), ..change });
+            SitePreferenceLists::from_parts(shards, |_| part.clone())
         };
         self.tables = members_by_site(&self.members).into_iter().map(assign).collect();
+        (self.members, self.shards) = (sharding.members.clone(), shards);
+    }
+
+    /// Folds the shards into their nodes: returns the ring with one shard in which the same nodes own each
+    /// partition. Use it to show, count or compare nodes, and never to route.
+    #[must_use]
+    pub fn by_node(&self) -> Cow<'_, Self> {
+        if self.shards == ShardCount::ONE {
+            return Cow::Borrowed(self);
+        }
+        let tables = self.tables.iter().map(|table| table.clone().toggle_shards(self.shards));
+        Cow::Owned(Self {
+            shards: ShardCount::ONE,
+            members: self.nodes().cloned().collect(),
+            tables: tables.collect(),
+            home_site: self.home_site.clone(),
+            rules: self.rules.clone(),
+            ..*self
+        })
     }
 
     /// Returns how many owners a partition has in a site.
@@ -279,7 +340,24 @@ impl Ring {
         self.replicas_max
     }
 
-    /// All members, ordered by id.
+    /// The number of shards that each node has.
+    #[must_use]
+    pub const fn shards(&self) -> ShardCount {
+        self.shards
+    }
+
+    /// Returns the first shard of each node, which has the node's name and address. Ordered by id.
+    pub fn nodes(&self) -> impl Iterator<Item = &Member> + Clone {
+        self.members.iter().filter(|member| member.shard == Shard::FIRST)
+    }
+
+    /// Returns the number of nodes, however many shards they have.
+    #[must_use]
+    pub const fn node_count(&self) -> usize {
+        self.shards.whole_nodes(self.members.len())
+    }
+
+    /// All shards of all nodes, ordered by id.
     #[must_use]
     pub fn members(&self) -> &[Member] {
         &self.members
@@ -408,18 +486,21 @@ impl Ring {
     }
 
     /// Returns the fallback nodes of a partition in one site, in order of preference: first the rest of the
-    /// preference list, then the site's other members in ring order.
+    /// preference list, then the site's other nodes in ring order. Only the partition's shard qualifies.
     pub fn fallbacks_in_site<'a>(
         &'a self,
         partition: Partition,
         owners: KeyOwnersInSite<'a>,
     ) -> impl Iterator<Item = NodeId> + 'a {
         let mut seen = owners.nodes.to_vec();
-        let members = self.members_in_site(owners.site).map(|member| member.id);
+        let shard = self.shards.shard_of_partition(self.partitions, partition);
+        let members = self.members_in_site(owners.site).filter(move |member| member.shard == shard);
+        let members = members.map(|member| member.id);
         // Stop once every member has been returned, to avoid scanning the remaining preference lists.
         let count = members.clone().count() - seen.len();
         let table = self.site_preference_lists(owners.site).into_iter();
-        let along = table.flat_map(move |table| table.walk_nodes_from_partition(partition));
+        let along =
+            table.flat_map(move |table| table.walk_nodes_from_partition(partition, self.shards));
         let is_new = move |node: &NodeId| {
             let is_new = !seen.contains(node);
             if is_new {
@@ -431,15 +512,44 @@ impl Ring {
     }
 }
 
-fn sorted_members(mut members: Vec<Member>) -> Result<Vec<Member>, RingError> {
+/// The division of a ring's nodes and partitions into shards.
+pub(crate) struct Sharding {
+    shards: ShardCount,
+    per_shard: PartitionCount,
+    /// All shards of all nodes, ordered by id.
+    members: Vec<Member>,
+}
+
+impl Sharding {
+    /// Divides `nodes` into the `wanted` number of shards. A sole node gets one, so that a member can tell from
+    /// the number of members that it is alone.
+    pub(crate) fn new(
+        nodes: &[Member],
+        wanted: ShardCount,
+        partitions: PartitionCount,
+    ) -> Result<Self, RingError> {
+        let shards = if nodes.len() == 1 { ShardCount::ONE } else { wanted };
+        let per_shard =
+            shards.partitions_per_shard(partitions).ok_or(RingError::TooFewPartitions(shards))?;
+        let members = nodes.iter().flat_map(|node| shards.iter().map(|shard| node.to_shard(shard)));
+        let mut members = members.collect::<Result<Vec<_>, _>>()?;
+        if members.len() > MEMBERS_MAX {
+            return Err(RingError::TooManyMembers(members.len()));
+        }
+        members.sort_by_key(|member| member.id);
+        Ok(Self { shards, per_shard, members })
+    }
+}
+
+fn sorted_nodes(mut members: Vec<Member>) -> Result<Vec<Member>, RingError> {
     if members.is_empty() {
         return Err(RingError::Empty);
     }
-    if members.len() > MEMBERS_MAX {
-        return Err(RingError::TooManyMembers(members.len()));
+    if let Some(part) = members.iter().find(|member| member.shard != Shard::FIRST) {
+        return Err(RingError::PartOfNode(part.name.clone()));
     }
     members.sort_by(|a, b| (a.id, &a.name).cmp(&(b.id, &b.name)));
-    if let Some([a, b]) = members.array_windows().find(|[a, b]| a.id == b.id) {
+    if let Some([a, b]) = members.array_windows().find(|[a, b]| a.id.shares_machine_with(b.id)) {
         return Err(RingError::DuplicateId(a.name.clone(), b.name.clone()));
     }
     Ok(members)

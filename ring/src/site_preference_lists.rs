@@ -1,5 +1,8 @@
 //! The preference lists of one site. They depend only on that site's members, so a membership change in one
 //! site moves no data in other sites.
+//!
+//! The lists are computed for whole nodes, separately for the partitions of each shard. Otherwise a joining
+//! node would mostly fill one of its shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,6 +13,7 @@ use crate::{
     partition::{Partition, PartitionCount},
     partition_assignment::{self, PreferenceLists, WeightedNode},
     rebalance::{Rebalance, ReplicaCounts},
+    shard::{Shard, ShardCount},
 };
 
 /// When and how a change rebalances a site. Replacing a node with one of the same zone and weight does not
@@ -25,7 +29,7 @@ pub(crate) enum Balancing {
     Always,
 }
 
-/// A change of one site.
+/// A change of one site, for the partitions of one shard. Its members are whole nodes.
 pub(crate) struct SiteChange<'a> {
     /// The members before and after the change, ordered by id.
     pub(crate) before: Vec<&'a Member>,
@@ -173,19 +177,52 @@ impl SitePreferenceLists {
         &self.lists[start..start + self.length.min(count.into())]
     }
 
-    /// Iterates over the nodes of all preference lists, starting at `partition` and wrapping around.
+    /// Iterates over the preference lists of a partition's shard, starting at `partition` and wrapping
+    /// around.
     pub(crate) fn walk_nodes_from_partition(
         &self,
         partition: Partition,
+        shards: ShardCount,
     ) -> impl Iterator<Item = NodeId> + '_ {
-        let (before, after) = self.lists.split_at(partition.0 as usize * self.length);
-        after.iter().chain(before).copied()
+        let per_shard = self.entries_per_shard(shards);
+        let start = partition.0 as usize * self.length;
+        let first = start - start % per_shard;
+        self.lists[start..first + per_shard].iter().chain(&self.lists[first..start]).copied()
+    }
+
+    fn entries_per_shard(&self, shards: ShardCount) -> usize {
+        self.lists.len() / usize::from(shards.get())
+    }
+
+    /// Returns the lists of one shard's partitions.
+    pub(crate) fn part_for_shard(&self, shard: Shard, shards: ShardCount) -> Self {
+        let per_shard = self.entries_per_shard(shards);
+        let lists = self.lists[usize::from(shard.get()) * per_shard..][..per_shard].to_vec();
+        Self { site: self.site.clone(), lists, length: self.length }
+    }
+
+    /// Concatenates the lists of whole nodes that `part` computes for each shard, and makes them name it.
+    pub(crate) fn from_parts(shards: ShardCount, part: impl Fn(Shard) -> Self) -> Self {
+        let mut all = part(Shard::FIRST);
+        all.lists.extend(shards.iter().skip(1).flat_map(|shard| part(shard).lists));
+        all.toggle_shards(shards)
+    }
+
+    /// Turns lists of whole nodes into lists of the shards that hold each partition, and back.
+    pub(crate) fn toggle_shards(mut self, shards: ShardCount) -> Self {
+        let per_shard = self.entries_per_shard(shards);
+        for (part, shard) in self.lists.chunks_mut(per_shard).zip(shards.iter()) {
+            for id in part {
+                *id = id.toggle_shard(shard);
+            }
+        }
+        self
     }
 }
 
-/// Returns the length of the preference lists in a site with this number of members.
-pub(crate) fn list_length(members: usize, replicas_max: u8) -> usize {
-    members.min(usize::from(replicas_max.max(1)))
+/// Returns the length of the preference lists in a site with this number of nodes.
+pub(crate) fn list_length(nodes: usize, replicas_max: u8) -> usize {
+    nodes.min(usize::from(replicas_max.max(1)))
 }
 
 /// Returns the position in `members` of a node, or of its replacement.

@@ -1,7 +1,7 @@
 //! Ring changes that operators have staged but not yet committed. Every node keeps a copy.
 //!
 //! There is one entry for each node to change, a second entry for its zone, one for each placement and
-//! bucket, and one for the number of partitions.
+//! bucket, and one each for the numbers of partitions and of shards.
 //! Each entry has a Lamport timestamp. A merge keeps the entry with the higher timestamp, so
 //! copies converge in any order. Staged changes belong to one epoch; newer epochs discard them.
 //!
@@ -17,14 +17,18 @@ use crate::{
     ids::{NodeId, RingEpoch},
     member::{DEFAULT_SITE_NAME, MEMBERS_MAX, Member},
     placement::SiteCounts,
+    ring::Ring,
+    shard::{Shard, ShardCount},
 };
 
 const MAGIC: &[u8; 4] = b"QSTG";
 const ENCODING_VERSION: u16 = 2;
 /// The entry key under which a change of the number of partitions is staged; no node can have this name.
 const PARTITION_COUNT_ENTRY_KEY: &str = "*";
+/// The same for a change of the number of shards.
+const SHARD_COUNT_ENTRY_KEY: &str = "/";
 
-/// One change that an operator has staged.
+/// One change that an operator has staged. A change of a node applies to all its shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// A node joins and gets its share of the replicas.
@@ -41,6 +45,8 @@ pub enum Change {
     Zone(String, String),
     /// Sets the number of partitions.
     Resize(u32),
+    /// Sets the number of shards of every node.
+    Shards(ShardCount),
     /// Creates the named placement, or changes its replica counts.
     Placement(String, SiteCounts),
     /// Changes the replication factor or placement of the named bucket.
@@ -71,6 +77,7 @@ impl Change {
             | Self::Replace(name, _)
             | Self::Weight(name, _) => name,
             Self::Resize(_) => PARTITION_COUNT_ENTRY_KEY,
+            Self::Shards(_) => SHARD_COUNT_ENTRY_KEY,
         };
         name.to_owned()
     }
@@ -94,6 +101,7 @@ impl Change {
             Self::Weight(name, weight) => format!("weight {name} {weight}"),
             Self::Zone(name, zone) => format!("zone {name} {zone}"),
             Self::Resize(count) => format!("resize {count}"),
+            Self::Shards(count) => format!("shards {count}"),
         }
     }
 }
@@ -136,14 +144,37 @@ impl StagedChanges {
         self.entries.values().filter_map(|e| e.change.as_ref())
     }
 
-    /// Returns the nodes that these changes add to the ring.
-    pub fn joining_members(&self) -> impl Iterator<Item = NodeId> {
-        self.changes().filter_map(|change| {
-            let (Change::Join(member) | Change::Replace(_, member)) = change else {
+    /// Returns the number of shards that these changes ask for, if any.
+    #[must_use]
+    pub fn shards(&self) -> Option<ShardCount> {
+        let Some(Change::Shards(count)) = self.entries.get(SHARD_COUNT_ENTRY_KEY)?.change else {
+            return None;
+        };
+        Some(count)
+    }
+
+    /// Returns the members that these changes add to `ring`, each as a node and a shard: all shards of new
+    /// nodes, and the new shards of the nodes that stay.
+    pub fn joining_shards<'a>(
+        &'a self,
+        ring: &'a Ring,
+    ) -> impl Iterator<Item = (&'a Member, Shard)> {
+        let shards = self.shards().unwrap_or_else(|| ring.shards());
+        let new = self.changes().filter_map(|change| {
+            let (Change::Join(node) | Change::Replace(_, node)) = change else {
                 return None;
             };
-            Some(member.id)
-        })
+            Some((node, 0))
+        });
+        let staying = ring.nodes().filter(|node| {
+            let change = self.entries.get(&node.name).and_then(|entry| entry.change.as_ref());
+            !matches!(change, Some(Change::Leave(_) | Change::Remove(_) | Change::Replace(..)))
+        });
+        new.chain(staying.map(|node| (node, ring.shards().get()))).flat_map(
+            move |(node, present)| {
+                shards.iter().skip(present.into()).map(move |shard| (node, shard))
+            },
+        )
     }
 
     /// Stages a change, replacing an earlier change of the same node. Returns false if too many
@@ -293,6 +324,7 @@ fn encode_change(out: &mut Vec<u8>, change: Option<&Change>) {
             encode_string(out, name);
             encode_string(out, to);
         }
+        Some(Change::Shards(count)) => out.extend([11, count.get()]),
     }
 }
 
@@ -324,6 +356,10 @@ fn decode_change(rest: &mut &[u8]) -> Result<Option<Change>, RingDecodeError> {
         10 => {
             let name = decode_string(rest)?.to_owned();
             Some(Change::Bucket(name, Target::Placement(decode_string(rest)?.to_owned())))
+        }
+        11 => {
+            let [count] = take_array(rest)?;
+            Some(Change::Shards(ShardCount::new(count).ok_or(RingDecodeError::Corrupt)?))
         }
         _ => return Err(RingDecodeError::Corrupt),
     })

@@ -19,6 +19,7 @@
 //! | keys from backups | `restores` |
 //! | the figures of `ring plan` | `ring_plans` |
 //! | several sites | `sites` |
+//! | nodes with several shards | `shards` |
 //! | large clusters | `large_clusters` |
 //! | paths that few seeds reach | `rare_path_regressions` |
 //! | large values | `reads` |
@@ -82,6 +83,7 @@ mod ring_changes;
 mod ring_plans;
 mod scrub_and_verify;
 mod sessions;
+mod shards;
 mod sites;
 mod skipped_reads;
 mod stale_data_quarantine;

@@ -7,5 +7,6 @@ mod disk_loss;
 mod injection;
 pub mod nemesis;
 pub(crate) mod node_loss;
+pub(crate) mod shards;
 mod site_loss;
 mod sites;

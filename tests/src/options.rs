@@ -10,6 +10,7 @@ pub(crate) mod data_types;
 mod faults;
 mod features;
 mod rare_situations;
+mod shards;
 pub mod sites;
 mod swarm_testing;
 
@@ -22,7 +23,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) use self::swarm_testing::OperationMix;
 pub use self::{
-    data_dir_faults::DirFaults, data_types::DataOptions, sites::SiteOptions, swarm_testing::Focus,
+    data_dir_faults::DirFaults, data_types::DataOptions, shards::ShardOptions, sites::SiteOptions,
+    swarm_testing::Focus,
 };
 use crate::world::rng::nanos;
 
@@ -364,6 +366,8 @@ pub struct Options {
     pub data: DataOptions,
     /// The sites of the nodes, and the placements of the buckets.
     pub sites: SiteOptions,
+    /// The shards of the nodes.
+    pub shards: ShardOptions,
     /// What the clients of strong (linearizable) keys do.
     pub strong: StrongOptions,
     /// Whether the cluster starts with the previous release, and is upgraded during the run.
@@ -391,6 +395,7 @@ impl Options {
     #[must_use]
     pub fn from_seed(seed: u64) -> Self {
         if seed.is_multiple_of(2) { Self::mixed(seed) } else { Self::focused(seed) }
+            .with_random_shards()
     }
 
     /// Draws the options of a mixed run.
@@ -464,7 +469,7 @@ impl Options {
         let needs_time =
             self.lww || self.workload.expiring > 0 || self.strong.clients > 0 || self.data.counters;
         let keeps_three = self.nodes >= 3 && (self.node_loss.is_none() || self.sites.is_on());
-        !needs_time || (node == 0 && keeps_three)
+        !needs_time || (self.node_of(node) == 0 && keeps_three)
     }
 
     /// Returns the name of the bucket that clients use.

@@ -61,6 +61,7 @@ pub mod ring_plans;
 pub mod scrub_and_verify;
 pub mod session_monotonic_reads;
 pub mod sets;
+mod shards;
 pub mod sites;
 pub mod skipped_reads;
 pub mod stale_data_dir_fencing;

@@ -540,6 +540,8 @@ impl World {
             ("deltas_without_base", self.delta_counts.base_missing),
             ("slow_commits", self.processes.iter().map(|p| p.disk.slow_commits()).sum()),
             ("ring_changes", self.rings.changes()),
+            ("shard_changes", self.rings.shard_changes[0]),
+            ("aborted_shard_changes", self.rings.shard_changes[1]),
             ("checked_plans", self.shown_plans.checked),
             ("purged", self.gc_counts.get(&true).copied().unwrap_or(0)),
             ("compacted", self.gc_counts.get(&false).copied().unwrap_or(0)),

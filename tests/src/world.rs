@@ -102,7 +102,7 @@ pub struct World {
     pub options: Options,
     /// Scheduled events.
     pub queue: EventQueue<Event>,
-    /// The nodes.
+    /// The shards of all nodes: see [`Options::process_count`]. With one shard, these are the nodes.
     pub processes: Vec<Process>,
     /// The simulated network between the nodes.
     pub network: Network,
@@ -237,6 +237,8 @@ pub struct World {
     pub(crate) ring_fault_rng: Rng,
     /// Random choices for lost data directories.
     pub(crate) disk_loss_rng: Rng,
+    /// Random choices of the shards that a fault strikes.
+    pub(crate) shard_rng: Rng,
     pub(crate) initial_ring: Arc<Ring>,
     pub(crate) members: Vec<Member>,
     pub(crate) node_indexes: BTreeMap<NodeId, usize>,
@@ -248,8 +250,8 @@ impl World {
     #[must_use]
     pub fn new(options: Options, print: bool) -> Self {
         let workload = Workload::new(&options);
-        let count = options.nodes + options.spare;
-        let names: Vec<String> = (1..=count).map(|node| format!("n{node}")).collect();
+        let count = options.process_count();
+        let names = process_names(&options);
         let layout = KeyLayout::new(&names, &options, workload.keys());
         let processes = processes(&names, &options);
         let keys = options.workload.keys;
@@ -267,7 +269,7 @@ impl World {
             trace: Trace::new(print),
             rings: RingHistory::new(key_owners::initial_config(&layout.ring(), &options)),
             shown_plans: ShownPlans::default(),
-            operator: Operator::new(&options, names.clone()),
+            operator: Operator::new(&options, names[..options.node_count()].to_vec()),
             members: names.iter().map(|name| KeyLayout::member_in(name, &options.sites)).collect(),
             initial_ring: layout.ring(),
             violation: None,
@@ -328,6 +330,7 @@ impl World {
             has_large_siblings: false,
             ring_fault_rng: Rng::new(options.seed, 0x0e33),
             disk_loss_rng: Rng::new(options.seed, 0x0e34),
+            shard_rng: Rng::new(options.seed, 0x0e37),
             principals: principals(options.workload.clients),
             processes,
             workload,
@@ -349,7 +352,7 @@ impl World {
             let result = self.bucket_changes.oracle.record_config(self.rings.newest(), 0);
             self.record_check(result);
         }
-        for node in 0..self.processes.len() {
+        for node in 0..self.options.node_count() {
             self.start(node);
         }
         self.queue.push(CHECK_INTERVAL, Event::CheckInvariants);
@@ -565,6 +568,8 @@ impl World {
                     if matches!(event, NodeEvent::FallbackUsed { .. }) {
                         self.maybe_corrupt(Corruption::AnyHint);
                     }
+                    let result = self.check_witnesses(node, &machine, &event);
+                    self.record_check(result);
                     self.record_cluster_time(node, &machine, &event);
                     self.check_increment_expiry(node, &machine, &event);
                     stops |= self.check_event(node, &event);
@@ -615,9 +620,16 @@ pub(crate) const CONNECTION_ERROR_DELAY: u64 = 2_000_000;
 /// How long a node stays down after it stopped itself, in nanoseconds.
 pub(crate) const RESTART_DELAY: u64 = 1_000_000_000;
 
-/// Returns a stopped process with its own clock and an empty disk for each name.
+fn process_names(options: &Options) -> Vec<String> {
+    let nodes = || (1..=options.node_count()).map(|node| format!("n{node}"));
+    let shards = options.shards.running.iter();
+    shards.flat_map(|shard| nodes().map(move |node| shard.member_name(&node))).collect()
+}
+
+/// Returns a stopped process with an empty disk for each name. Each node has its own clock.
 fn processes(names: &[String], options: &Options) -> Vec<Process> {
     let mut rng = Rng::new(options.seed, 0x3041);
+    let mut clocks = BTreeMap::new();
     names
         .iter()
         .enumerate()
@@ -626,7 +638,10 @@ fn processes(names: &[String], options: &Options) -> Vec<Process> {
             let skew = skew(&mut rng, options);
             let skew = if options.may_skew_clock(node) { skew } else { 0 };
             let offset = skew + options.wall_shift_ms;
-            let clock = Clock::new(drift, offset);
+            let clock = clocks
+                .entry(options.node_of(node))
+                .or_insert_with(|| Clock::new(drift, offset))
+                .clone();
             let disk = Disk::new(options.disk.clone(), Rng::new(rng.next_u64(), 1));
             Process::new(name.clone(), clock, disk, Rng::new(rng.next_u64(), 2))
         })

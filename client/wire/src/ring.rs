@@ -101,6 +101,13 @@ pub enum StagedChange {
         /// The new replication factor or placement.
         target: quorate_ring::Target,
     },
+    /// Sets the number of shards of every node. The server runs only one, so this has no encoding yet.
+    #[doc(hidden)]
+    #[serde(skip)]
+    Shards {
+        /// The new number of shards.
+        count: quorate_ring::ShardCount,
+    },
 }
 
 /// One replica of a partition that a planned ring change moves to another node.

@@ -30,7 +30,13 @@ impl Gossip {
     /// True if the cluster has at most `2 * neighbour_rings + 2` members, which are then all neighbours.
     #[must_use]
     pub fn is_full_mesh(&self) -> bool {
-        self.members.len() <= 2 * self.config.neighbour_rings + 1
+        self.members.len() <= self.full_mesh_peers_max()
+    }
+
+    /// Returns the most peers that a member of a full mesh has.
+    #[must_use]
+    pub const fn full_mesh_peers_max(&self) -> usize {
+        2 * self.config.neighbour_rings + 1
     }
 
     /// Chooses the neighbours among the members that are not down.

@@ -29,6 +29,9 @@ pub const SIZE_SAMPLES: FormatGate = FormatGate::new(ClusterVersion::V4, "measur
 pub const STATED_DEFAULT_WEIGHT: FormatGate =
     FormatGate::new(ClusterVersion::V4, "recording that a node states weight 1");
 
+/// Members that are further shards of a node, and the staged change of their number.
+pub const SHARDS: FormatGate = FormatGate::new(ClusterVersion::V4, "running several shards");
+
 /// A change of a message or of a stored format that an older release does not understand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FormatGate {

@@ -115,9 +115,10 @@ impl Quorum {
         })
     }
 
-    /// True if a hint on `fallback` can count in place of `owner`.
+    /// True if a hint on `fallback` can count in place of `owner`. While the number of shards changes, a
+    /// fallback of one ring may be on the same machine as an owner in the other.
     pub fn fallback_counts_for_owner(&self, fallback: NodeId, owner: NodeId) -> bool {
-        self.has_voter(owner) && !self.has_voter(fallback)
+        self.has_voter(owner) && !self.voters().any(|voter| voter.shares_machine_with(fallback))
     }
 
     /// Returns the quorum among all owners of a partition, whatever their sites.

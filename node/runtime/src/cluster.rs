@@ -59,8 +59,8 @@ pub mod pending_members;
 mod strong_version_floors;
 pub mod unopenable_store;
 
-/// The minimum size of a site that can operate while cut off from the others. In a smaller site, no majority
-/// could outvote a node with a wrong clock or an outdated data directory.
+/// The fewest nodes with which a site can operate while cut off from the others. In a smaller site, no
+/// majority could outvote a node with a wrong clock or an outdated data directory.
 pub const AUTONOMOUS_SITE_MEMBERS_MIN: usize = 3;
 /// An unusable address, given to clients for a removed member that is still listed in the old ring.
 const REMOVED_MEMBER_DUMMY_ADDRESS: &str = "0.0.0.0:0";
@@ -246,14 +246,14 @@ impl Cluster {
         round_trips.max().unwrap_or_default()
     }
 
-    /// True if a majority of this site's members satisfy `counts`. Always false unless the ring has several
+    /// True if a majority of this site's nodes satisfy `counts`. Always false unless the ring has several
     /// sites and this one is large enough to operate alone (`AUTONOMOUS_SITE_MEMBERS_MIN`).
     pub fn has_local_site_majority(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         let members = self.ring.members_in_site(self.own_site()).map(|member| member.id);
         self.ring.has_several_sites() && {
-            let all = members.clone().count();
-            AUTONOMOUS_SITE_MEMBERS_MIN <= all
-                && all < 2 * members.filter(|node| counts(*node)).count()
+            let (all, shards) = (members.clone().count(), self.ring.shards());
+            AUTONOMOUS_SITE_MEMBERS_MIN <= shards.whole_nodes(all)
+                && shards.is_majority_of_nodes(members.filter(|node| counts(*node)).count(), all)
         }
     }
 
@@ -404,11 +404,13 @@ impl Cluster {
     }
 
     /// Returns the unreachable members of the ring. If this node is isolated from all its gossip neighbours,
-    /// every other member counts as unreachable.
+    /// all other nodes count as unreachable.
     pub fn unreachable_members(&self) -> impl Iterator<Item = NodeId> + '_ {
         let members = self.ring.members().iter().map(|member| member.id);
         let is_alone = self.heartbeats.is_isolated();
-        members.filter(move |node| !self.can_reach(*node) || (is_alone && *node != self.me))
+        members.filter(move |node| {
+            !self.can_reach(*node) || (is_alone && !node.shares_machine_with(self.me))
+        })
     }
 
     /// True if this node reaches a majority of the ring, or of its own site if that can operate alone. The
@@ -421,7 +423,7 @@ impl Cluster {
 
     /// Returns the advice for the user that is appended to an error message about unreachable nodes.
     pub fn advice_for_unreachable_nodes(&self) -> &'static str {
-        let mut others = self.ring.members().iter().filter(|m| m.id != self.me);
+        let mut others = self.ring.members().iter().filter(|m| !m.id.shares_machine_with(self.me));
         if others.any(|member| self.can_reach(member.id)) {
             "Those nodes are down or behind a network partition: start them, or try another node"
         } else {
@@ -436,7 +438,23 @@ impl Cluster {
         peers.retain(|node| !self.is_unadmitted(*node));
         // Nodes outside the ring get heartbeats too, so they count here.
         let is_large = peers.len() > self.limits.small_cluster_peers;
+        self.watch_same_shard_of_other_nodes(&peers);
         self.heartbeats.on_timeout(out, self.now.mono, &peers, &self.gossip, is_large);
+    }
+
+    /// Keeps watching the peers that share this member's keys, if only shards have made the cluster too large
+    /// for gossip's full mesh. A failure is then noticed as soon as with one shard.
+    fn watch_same_shard_of_other_nodes(&mut self, peers: &[NodeId]) {
+        if !peers.iter().any(|peer| peer.shares_machine_with(self.me)) {
+            return;
+        }
+        let shard_of = |node| self.known_member(node).map(|member| member.shard);
+        let own = shard_of(self.me);
+        let same: Vec<NodeId> =
+            peers.iter().copied().filter(|peer| shard_of(*peer) == own).collect();
+        if same.len() <= self.gossip.full_mesh_peers_max() {
+            self.heartbeats.watch(same);
+        }
     }
 
     /// True unless the node is unadmitted or gossip reports it down. A node that is up may be unreachable.
@@ -448,9 +466,13 @@ impl Cluster {
 
     /// Returns the name of a member or pending member, or the node's id as text if it is unknown.
     pub fn node_name(&self, node: NodeId) -> String {
+        self.known_member(node).map_or_else(|| node.to_string(), |member| member.name.clone())
+    }
+
+    /// Looks a member up in the configuration, and among the pending members.
+    pub fn known_member(&self, node: NodeId) -> Option<&Member> {
         let pending = || self.pending_members.get(&node).map(|pending| &pending.member);
-        let member = self.config.member(node).or_else(pending);
-        member.map_or_else(|| node.to_string(), |member| member.name.clone())
+        self.config.member(node).or_else(pending)
     }
 
     /// True if the node belongs to the cluster, whether it is in the ring or not.

@@ -6,6 +6,7 @@ use crate::{
     apply_changes::PlannedTopology,
     fair_shares::{FairShare, ShareLimit},
     member::Member,
+    ring::Ring,
     site_preference_lists::Balancing,
 };
 
@@ -13,15 +14,20 @@ use crate::{
 type NodeShare<'a> = (&'a Member, FairShare, usize);
 
 /// Returns the explanations for the buckets that have `replicas` replicas in a site of the new ring.
-pub(super) fn explain_shares(plan: &PlannedTopology, site: &str, replicas: usize) -> Vec<String> {
-    let Some(table) = plan.ring.site_preference_lists(site) else {
+/// `ring` is that ring [by node](Ring::by_node).
+pub(super) fn explain_shares(
+    plan: &PlannedTopology,
+    ring: &Ring,
+    site: &str,
+    replicas: usize,
+) -> Vec<String> {
+    let Some(table) = ring.site_preference_lists(site) else {
         return Vec::new();
     };
-    let members: Vec<&Member> = plan.ring.members_in_site(site).collect();
+    let members: Vec<&Member> = ring.members_in_site(site).collect();
     let shares = table.shares(&members, replicas).zip(&members);
     let nodes: Vec<_> = shares.map(|((share, owned), member)| (*member, share, owned)).collect();
-    let there =
-        if plan.ring.has_several_sites() { format!(" in site {site}") } else { String::new() };
+    let there = if ring.has_several_sites() { format!(" in site {site}") } else { String::new() };
     let plural = if replicas == 1 { "" } else { "s" };
     let reasons = explain_limits(&nodes).into_iter().chain(explain_imbalance(plan, site, &nodes));
     reasons.map(|reason| format!("with {replicas} replica{plural}{there}, {reason}")).collect()

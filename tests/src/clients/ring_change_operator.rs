@@ -6,7 +6,9 @@
 
 use std::collections::BTreeSet;
 
-use quorate_ring::{ClusterConfig, Partition, Phase, Placement, SiteCounts, Target};
+use quorate_ring::{
+    ClusterConfig, Partition, Phase, Placement, Shard, ShardCount, SiteCounts, Target,
+};
 use quorate_wire::{Request, Response, RingRequest, StagedChange};
 
 use crate::options::{
@@ -35,6 +37,8 @@ pub struct Operator {
     /// Whether the ring must keep enough members to outvote one wrong clock.
     has_wrong_clock: bool,
     sites: SiteOptions,
+    /// The number of shards that each node runs.
+    shards_max: ShardCount,
     /// The name of the bucket that clients use.
     bucket: &'static str,
     rng: Rng,
@@ -53,6 +57,7 @@ impl Operator {
                 && options.may_skew_clock(0)
                 && !options.may_skew_clock(1),
             sites: options.sites.clone(),
+            shards_max: options.shards.running,
             bucket: options.bucket(),
             rng: Rng::new(options.seed, 0x3077),
         }
@@ -73,6 +78,13 @@ impl Operator {
         if config.phase != Phase::Stable {
             return self.rng.chance(150_000).then(|| RingRequest::Abort.with_timeout(TIMEOUT_MS));
         }
+        if self.shards_max > ShardCount::ONE && self.rng.chance(400_000) {
+            let mut counts: Vec<_> =
+                (1..=self.shards_max.get()).filter_map(ShardCount::new).collect();
+            counts.retain(|count| *count != config.ring.shards());
+            let change = StagedChange::Shards { count: *self.rng.pick(&counts) };
+            return Some(RingRequest::Stage(change).with_timeout(TIMEOUT_MS));
+        }
         if self.sites.overlap_quorums.is_some() && self.rng.chance(300_000) {
             return Some(RingRequest::Stage(self.resize_overlap(config)).with_timeout(TIMEOUT_MS));
         }
@@ -87,7 +99,7 @@ impl Operator {
         if let Some(turn) = self.replacements.filter(|_| !outside.is_empty()) {
             let owners = config.ring.partition_owners(Partition(0), Placement::new(3));
             let member = config.ring.member(owners[turn % owners.len()])?;
-            let old = member.name.clone();
+            let old = member.node_name().to_owned();
             let new = self.rng.pick(&outside).clone();
             self.replacements = Some(turn + 1);
             return Some(
@@ -128,7 +140,7 @@ impl Operator {
     /// Returns a change that gives the quorum-overlap bucket a random number of replicas in each site.
     fn resize_overlap(&mut self, config: &ClusterConfig) -> StagedChange {
         let count = |site| {
-            let nodes = config.ring.members_in_site(site).count().min(5) as u64;
+            let nodes = config.ring.by_node().members_in_site(site).count().min(5) as u64;
             format!("{site}={}", self.rng.between(1, nodes))
         };
         let counts: Vec<String> = config.ring.sites().map(count).collect();
@@ -160,7 +172,7 @@ impl Operator {
         loop {
             let mut parts = Vec::new();
             for site in config.ring.sites() {
-                let nodes = config.ring.members_in_site(site).count().min(5) as u64;
+                let nodes = config.ring.by_node().members_in_site(site).count().min(5) as u64;
                 let most = if self.sites.changes_n || least == 1 { nodes } else { least };
                 if least <= nodes && self.rng.chance(700_000) {
                     parts.insert(
@@ -228,9 +240,13 @@ impl Operator {
         if let Response::Plan(plan) = response {
             // Cancel a plan that would leave the ring with one member, because that ring would not survive
             // the loss of a data directory. Several staged leaves can add up to such a plan.
-            let members = plan.nodes.iter().filter(|node| node.after > 0).count();
+            let nodes = plan
+                .nodes
+                .iter()
+                .filter(|node| Shard::split_member_name(&node.name).1 == Shard::FIRST);
+            let members = nodes.clone().filter(|node| node.after > 0).count();
             let in_site = |site| {
-                plan.nodes.iter().filter(|node| node.site == site || node.site.is_empty()).count()
+                nodes.clone().filter(|node| node.site == site || node.site.is_empty()).count()
             };
             let leaves =
                 |site| plan.staged.iter().filter(|it| self.is_leave_in_site(it, site)).count();

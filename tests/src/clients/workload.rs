@@ -167,7 +167,7 @@ impl Workload {
             pinned_key: None,
             hot_period: options.focus.as_ref().map(|focus| focus.time_scale),
             contexts: vec![BTreeMap::new(); work.clients],
-            nodes: options.nodes + options.spare,
+            nodes: options.process_count(),
             replicas: options.replicas,
             bucket: options.bucket(),
             sloppy: options.sloppy,

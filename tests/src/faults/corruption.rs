@@ -110,7 +110,7 @@ impl World {
             }
         }
         copies.iter().any(|(owner, holder)| {
-            copies.iter().any(|other| other.0 != *owner && other.1 != *holder)
+            copies.iter().any(|other| other.0 != *owner && !self.is_same_node(other.1, *holder))
         })
     }
 
@@ -249,7 +249,8 @@ impl World {
     /// Corrupts a node's copy of a record without making scans over it fail.
     pub(super) fn corrupt_record(&mut self, node: usize, key: RecordKey) {
         if self.processes[node].disk.corrupt_scannable(&key.store_key()) {
-            self.trace.log(self.now, format_args!("fault: {key} rots on n{}", node + 1));
+            self.trace
+                .log(self.now, format_args!("fault: {key} rots on {}", self.processes[node].name));
             self.count_corruption(node, "corrupt_records");
             if key.bucket != self.layout.bucket {
                 self.strong.corrupt_nodes.insert(node);

@@ -86,7 +86,7 @@ impl World {
         } else {
             (1, LONG_OUTAGE)
         };
-        let others = minority..self.processes.len();
+        let others = minority..self.options.node_count();
         let links = others
             .flat_map(|other| (0..minority).flat_map(move |node| [(node, other), (other, node)]));
         self.queue.push(self.now + after, Event::Fault(Fault::Partition(links.collect(), length)));
@@ -101,7 +101,7 @@ impl World {
         let minority = self.nemesis.long_outage_minority;
         let is_early = (start + 3_000 * MS..start + STRANDING_OUTAGE / 4).contains(&self.now);
         if self.options.classes.stranded_retries
-            && node < minority
+            && self.options.node_of(node) < minority
             && is_early
             && self.ring_fault_rng.chance(300_000)
         {
@@ -230,7 +230,9 @@ impl World {
     /// nodes keep hints for it. Then only the link from `leaver` to that replica stays cut, for a long time.
     fn strand_hints_on_leaver(&mut self, leaver: usize, old: &Ring, new: &Ring) {
         let mut others: Vec<usize> = (0..self.processes.len()).collect();
-        others.retain(|other| *other != leaver && self.gains_no_partitions(*other, old, new));
+        others.retain(|other| {
+            !self.is_same_node(*other, leaver) && self.gains_no_partitions(*other, old, new)
+        });
         if others.is_empty() {
             return;
         }
@@ -263,7 +265,8 @@ impl World {
     /// late to report it as outdated. Meanwhile clients ask for keys that only this directory holds,
     /// because the other nodes have garbage-collected them.
     pub(crate) fn delay_rollback_detection(&mut self, node: usize, after: u64) {
-        for other in (0..self.processes.len()).filter(|other| *other != node) {
+        let own = self.options.node_of(node);
+        for other in (0..self.options.node_count()).filter(|other| *other != own) {
             let slow = Event::Fault(Fault::SlowDisk(other, SLOW_DISK_DURATION));
             self.queue.push(self.now + after, slow);
         }

@@ -43,7 +43,7 @@ impl World {
         let duration = self.disk_loss_rng.between(30, 260);
         let down = self.disk_loss_rng.between(5, 40);
         let mut all: Vec<usize> = (0..self.processes.len()).collect();
-        all.retain(|from| *from != node && *from != other);
+        all.retain(|from| !self.is_same_node(*from, node) && *from != other);
         self.partition_from(other, &all, duration * MS);
         self.plan_request_burst(key);
         self.lose_directory(node, BURST_REQUESTS * BURST_INTERVAL + 5 * MS, down * MS);
@@ -53,7 +53,7 @@ impl World {
     /// replacement. The member returns only after `node` has restarted once more.
     fn lose_disk_while_peer_down(&mut self, node: usize) {
         let mut others: Vec<usize> = (0..self.processes.len()).collect();
-        others.retain(|other| *other != node);
+        others.retain(|other| !self.is_same_node(*other, node));
         if others.is_empty() {
             return;
         }
@@ -68,14 +68,15 @@ impl World {
 
     /// Returns a key that the node owns, and another owner of that key.
     fn random_owned_key(&mut self, node: usize) -> Option<(usize, usize)> {
-        let owned = |key: &usize| self.layout.owners[*key].contains(&node);
+        let owned =
+            |key: &usize| self.layout.owners[*key].iter().any(|it| self.is_same_node(*it, node));
         let keys: Vec<usize> = (0..self.layout.owners.len()).filter(owned).collect();
         if keys.is_empty() {
             return None;
         }
         let key = *self.disk_loss_rng.pick(&keys);
         let mut others = self.layout.owners[key].clone();
-        others.retain(|owner| *owner != node);
+        others.retain(|owner| !self.is_same_node(*owner, node));
         (!others.is_empty()).then(|| (key, *self.disk_loss_rng.pick(&others)))
     }
 

@@ -100,9 +100,11 @@ impl World {
                 }
             }
             Fault::CrashOnCommit(node, duration) => {
+                let node = self.any_shard_of(node);
                 self.processes[node].planned_crash = Some(PlannedCrash::OnCommit(duration));
             }
             Fault::CrashAfterInputs(node, inputs, duration) => {
+                let node = self.any_shard_of(node);
                 self.processes[node].planned_crash =
                     Some(PlannedCrash::AfterInputs(inputs, duration));
             }
@@ -113,6 +115,7 @@ impl World {
                 }
             }
             Fault::Partition(links, duration) => {
+                let links = Vec::from_iter(self.links_of_whole_nodes(&links));
                 for &(from, to) in &links {
                     self.network.set_cut(from, to, true);
                 }
@@ -123,23 +126,24 @@ impl World {
                 // A step back could hide a suspend from the node; see `suspend`.
                 let is_awake = self.processes[node].clock.suspended_at.is_none();
                 if self.options.may_skew_clock(node) && is_awake {
-                    self.processes[node].clock.set_offset(offset_ms);
+                    for shard in self.options.shards_of(node) {
+                        self.processes[shard].clock.set_offset(offset_ms);
+                    }
                 }
             }
             Fault::IsolatedStart(node, duration, offset_ms) => {
                 self.start_isolated(node, duration, offset_ms);
             }
             Fault::SlowDisk(node, duration) => {
-                self.processes[node].disk.set_slow(true);
-                let end = Event::FaultEnd(FaultEnd::SlowDisk(node));
-                self.queue.push(self.now + duration, end);
+                self.impair_disks(node, duration, FaultEnd::SlowDisk, |world, shard| {
+                    world.processes[shard].disk.set_slow(true);
+                });
             }
             Fault::HangingReads(node, duration) => {
-                self.hang_reads(node);
-                let end = Event::FaultEnd(FaultEnd::HangingReads(node));
-                self.queue.push(self.now + duration, end);
+                self.impair_disks(node, duration, FaultEnd::HangingReads, Self::hang_reads);
             }
             Fault::FsyncError(node, duration) => {
+                let node = self.any_shard_of(node);
                 if self.processes[node].machine.is_some() {
                     self.processes[node].disk.fail_next_sync();
                     self.processes[node].planned_crash =
@@ -147,18 +151,18 @@ impl World {
                 }
             }
             Fault::DiskFull(node, duration) => {
-                self.processes[node].disk.set_full(true);
-                let end = Event::FaultEnd(FaultEnd::DiskFull(node));
-                self.queue.push(self.now + duration, end);
+                self.impair_disks(node, duration, FaultEnd::DiskFull, |world, shard| {
+                    world.processes[shard].disk.set_full(true);
+                });
             }
             Fault::FullReplicas => self.fill_replicas(),
             Fault::DiskLow(node, duration) => {
-                self.processes[node].set_disk_low(true);
-                let end = Event::FaultEnd(FaultEnd::DiskLow(node));
-                self.queue.push(self.now + duration, end);
+                self.impair_disks(node, duration, FaultEnd::DiskLow, |world, shard| {
+                    world.processes[shard].set_disk_low(true);
+                });
             }
             Fault::StallLinks(links, duration) => {
-                for (from, to) in links {
+                for (from, to) in self.links_of_whole_nodes(&links) {
                     self.network.stall(from, to, self.now + duration);
                 }
             }
@@ -184,6 +188,20 @@ impl World {
             Fault::LoseNode => self.lose_node(),
             Fault::Brownout(down, duration, requests) => self.brownout(down, duration, requests),
             Fault::Corruption(corruption) => self.apply_corruption(corruption),
+        }
+    }
+
+    /// Applies `impair` to the disks that a fault of this node strikes, and schedules the `end` for each.
+    fn impair_disks(
+        &mut self,
+        node: usize,
+        duration: u64,
+        end: fn(usize) -> FaultEnd,
+        impair: fn(&mut Self, usize),
+    ) {
+        for shard in self.struck_disks(node) {
+            impair(self, shard);
+            self.queue.push(self.now + duration, Event::FaultEnd(end(shard)));
         }
     }
 
@@ -224,12 +242,11 @@ impl World {
     fn brownout(&mut self, down: Vec<(usize, u64)>, duration: u64, requests: u32) {
         let at = self.now + duration;
         for &(node, _) in &down {
-            self.processes[node].disk.set_slow(true);
-            self.queue.push(at, Event::FaultEnd(FaultEnd::SlowDisk(node)));
+            self.apply_fault(Fault::SlowDisk(node, duration));
         }
         // Spread client requests over the time before the power cut, so that clients read what others have
         // just written. In half of these faults, all requests go to one key whose replicas all lose power.
-        let goes = |node: &usize| down.iter().any(|(other, _)| other == node);
+        let goes = |node: &usize| down.iter().any(|(other, _)| self.is_same_node(*other, *node));
         let doomed = |owners: &Vec<usize>| owners.iter().all(goes);
         let key = self.layout.owners.iter().position(doomed);
         let key = key.filter(|_| requests.is_multiple_of(2));
@@ -280,12 +297,12 @@ impl World {
                     self.misdirect(node, key);
                 }
             }
-            Corruption::Wipe(node, duration) => {
-                if self.may_lose_directory() {
-                    self.replace_directory(node, Some(duration), DiskImage::default());
+            Corruption::Wipe(node, duration) => self.wipe(node, duration),
+            Corruption::Restore(node, duration) => {
+                for shard in self.options.shards_of(node) {
+                    self.back_up_or_restore(shard, duration);
                 }
             }
-            Corruption::Restore(node, duration) => self.back_up_or_restore(node, duration),
             Corruption::LyingDisk(node) => {
                 self.record_possible_loss(node);
                 self.record_lost_copies(node, ReadOracle::record_silent_loss);
@@ -293,28 +310,42 @@ impl World {
                 self.processes[node].disk.lie_about_next_put();
             }
             Corruption::CorruptJournal(node, duration) => {
-                // A gap of all buckets would stay open in those that have a single replica.
-                let has_replicated_buckets = !self.tokens.is_on && !self.options.sites.is_on();
-                let stored = self.processes[node].disk.synced(Table::Meta, META_CONFIG_KEY);
-                let config = stored.and_then(|bytes| ClusterConfig::from_bytes(&bytes).ok());
-                let is_refilled =
-                    config.is_some_and(|it| LOST_LOG_TAIL_GAP.is_enabled_at_version(it.version));
-                if self.may_lose_directory() && has_replicated_buckets && is_refilled {
-                    self.lose_log_tail(node, Some(duration));
-                } else if self.may_lose_directory() {
-                    self.record_possible_loss(node);
-                    self.stale_dirs.insert(node);
-                    self.tampered_dirs.insert(node);
-                    self.processes[node].disk.corrupt_journal();
-                    self.crash(node, Some(duration));
+                for shard in self.struck_disks(node) {
+                    self.corrupt_journal(shard, duration);
                 }
             }
             Corruption::CloneDirectory(node, other, duration) => {
                 if self.may_lose_directory() {
                     self.assert_rejects_directory_of(node, other);
-                    self.replace_directory(node, Some(duration), DiskImage::default());
+                    self.wipe(node, duration);
                 }
             }
+        }
+    }
+
+    fn wipe(&mut self, node: usize, duration: u64) {
+        if self.may_lose_directory() {
+            for shard in self.struck_disks(node) {
+                self.replace_directory(shard, Some(duration), DiskImage::default());
+            }
+        }
+    }
+
+    fn corrupt_journal(&mut self, node: usize, duration: u64) {
+        // A gap of all buckets would stay open in those that have a single replica.
+        let has_replicated_buckets = !self.tokens.is_on && !self.options.sites.is_on();
+        let stored = self.processes[node].disk.synced(Table::Meta, META_CONFIG_KEY);
+        let config = stored.and_then(|bytes| ClusterConfig::from_bytes(&bytes).ok());
+        let is_refilled =
+            config.is_some_and(|it| LOST_LOG_TAIL_GAP.is_enabled_at_version(it.version));
+        if self.may_lose_directory() && has_replicated_buckets && is_refilled {
+            self.lose_log_tail(node, Some(duration));
+        } else if self.may_lose_directory() {
+            self.record_possible_loss(node);
+            self.stale_dirs.insert(node);
+            self.tampered_dirs.insert(node);
+            self.processes[node].disk.corrupt_journal();
+            self.crash(node, Some(duration));
         }
     }
 
@@ -359,7 +390,8 @@ impl World {
         let voters = self.rings.newest().voters.iter();
         let members: Vec<_> = voters.map(|voter| voter.node).collect();
         let is_member = |node: usize| members.contains(&self.processes[node].id);
-        let others = (0..self.processes.len()).filter(|other| *other != node && is_member(*other));
+        let others = (0..self.processes.len())
+            .filter(|other| !self.is_same_node(*other, node) && is_member(*other));
         let knows = |other: &usize| {
             let disk = &self.processes[*other].disk;
             let incarnations = disk.synced(Table::Meta, META_INCARNATIONS_KEY);
@@ -367,7 +399,10 @@ impl World {
         };
         // A restarted node serves requests once `registrars` other members have registered its start. Every
         // such group must include a member that can tell that the restored directory is outdated.
-        let registrars = if is_member(node) { members.len() / 2 } else { members.len() / 2 + 1 };
+        let shards = self.rings.newest().ring_for_reads().shards();
+        let nodes = shards.whole_nodes(members.len()) / 2
+            + usize::from(!is_member(self.options.node_of(node)));
+        let registrars = nodes * usize::from(shards.get());
         let count = others.clone().count();
         count - registrars < others.filter(knows).count()
     }
@@ -375,7 +410,7 @@ impl World {
     /// Returns whether other nodes hold everything that is on a node's disk.
     fn has_no_sole_copies(&self, node: usize) -> bool {
         let others = |key| {
-            let others = (0..self.processes.len()).filter(|other| *other != node);
+            let others = (0..self.processes.len()).filter(|other| !self.is_same_node(*other, node));
             others.filter_map(move |other| self.record(other, key))
         };
         (0_u32..).zip(&self.layout.owners).all(|(key, _)| {
@@ -402,7 +437,7 @@ impl World {
         let old = newest.old_ring.as_ref();
         let old = old.filter(|_| newest.phase != Phase::Stable);
         let mut rings = old.into_iter().chain([&newest.ring]);
-        rings.all(|ring| ring.members().len() > 1)
+        rings.all(|ring| ring.node_count() > 1)
     }
 
     /// Notifies the read-consistency oracle that a node may have lost its copies, by calling `record` for
@@ -440,7 +475,8 @@ impl World {
         }
         let node = owners[number % owners.len()];
         if self.processes[node].disk.corrupt(&key.store_key()) {
-            self.trace.log(self.now, format_args!("fault: {key} rots on n{}", node + 1));
+            self.trace
+                .log(self.now, format_args!("fault: {key} rots on {}", self.processes[node].name));
             self.strong.corrupt_nodes.insert(node);
             self.record_corruption(node, key);
         }
@@ -509,7 +545,9 @@ impl World {
                 let is_isolated = self.nemesis.long_outage.contains(&self.now);
                 let minority = self.nemesis.long_outage_minority;
                 for (from, to) in links {
-                    if !is_isolated || (from < minority) == (to < minority) {
+                    let [from_minority, to_minority] =
+                        [from, to].map(|end| self.options.node_of(end) < minority);
+                    if !is_isolated || from_minority == to_minority {
                         self.network.set_cut(from, to, false);
                     }
                 }
@@ -522,23 +560,37 @@ impl World {
         self.record_health();
     }
 
-    /// Starts a stopped node, unless it is permanently dead.
+    /// Starts the stopped shards of a node, unless it is permanently dead.
     pub fn start(&mut self, node: usize) {
         if self.node_loss.dead.contains(&node) {
             return;
         }
-        if self.processes[node].disk.is_full() {
+        let shards = self.options.shards_of(node);
+        if shards.clone().any(|shard| self.processes[shard].disk.is_full()) {
             // A node cannot start on a full disk, because it must first write to the disk to keep its dots
             // unique. Try again later.
             let fault_end = Event::FaultEnd(FaultEnd::Start(node));
             self.queue.push(self.now + RESTART_DELAY, fault_end);
             return;
         }
-        self.trace.log(self.now, format_args!("n{} starts", node + 1));
+        let stopped: Vec<usize> =
+            shards.filter(|shard| self.processes[*shard].machine.is_none()).collect();
+        for &shard in &stopped {
+            self.start_shard(shard);
+        }
+        // A planned crash may follow the first input, and must find all shards running.
+        for shard in stopped {
+            self.handle_outputs(shard);
+            self.handle_input(shard, Input::Timeout);
+        }
+    }
+
+    fn start_shard(&mut self, node: usize) {
+        self.trace.log(self.now, format_args!("{} starts", self.processes[node].name));
         // Simulate join requests by giving node 0 the list of pending members; gossip informs the others.
         // Dead nodes do not repeat their request, but initial members stay listed. With only two neighbours
         // gossip is slow, so all nodes get the list, as if from the admitting member's broadcast.
-        let knows_pending = node == 0 || self.options.neighbour_rings == 1;
+        let knows_pending = self.is_same_node(node, 0) || self.options.neighbour_rings == 1;
         let is_listed = |member: &&Member| {
             let is_dead = |at: usize| self.node_loss.dead.contains(&at);
             let is_initial_member = self.initial_ring.member(member.id).is_some();
@@ -551,17 +603,26 @@ impl World {
         self.check_due_rows(node);
         self.record_process_start(node);
         self.record_health();
-        self.handle_outputs(node);
-        self.handle_input(node, Input::Timeout);
     }
 
-    /// Kills a node. It restarts after `duration` nanoseconds, if given.
+    /// Kills a node with all its shards. It restarts after `duration` nanoseconds, if given.
     pub fn crash(&mut self, node: usize, duration: Option<u64>) {
         if self.processes[node].machine.is_none() {
             return;
         }
-        self.trace.log(self.now, format_args!("n{} dies", node + 1));
         self.crashes += 1;
+        for shard in self.options.shards_of(node) {
+            self.stop_shard(shard);
+        }
+        if let Some(duration) = duration {
+            let fault_end = FaultEnd::Start(node);
+            self.queue.push(self.now + duration, Event::FaultEnd(fault_end));
+        }
+    }
+
+    /// Kills one shard. Scenarios use this for a node that runs fewer shards than the others.
+    pub fn stop_shard(&mut self, node: usize) {
+        self.trace.log(self.now, format_args!("{} dies", self.processes[node].name));
         let lost = self.processes[node].crash();
         self.redis_queues.drop_node(node);
         self.record_health();
@@ -574,16 +635,14 @@ impl World {
                 Event::ClientOutcome(serial, CallOutcome::Timeout),
             );
         }
-        if let Some(duration) = duration {
-            let fault_end = FaultEnd::Start(node);
-            self.queue.push(self.now + duration, Event::FaultEnd(fault_end));
-        }
     }
 
     /// Pauses a node.
     pub fn pause(&mut self, node: usize) {
-        self.trace.log(self.now, format_args!("n{} pauses", node + 1));
-        self.processes[node].paused = true;
+        self.trace.log(self.now, format_args!("n{} pauses", self.options.node_of(node) + 1));
+        for shard in self.options.shards_of(node) {
+            self.processes[shard].paused = true;
+        }
         self.record_health();
     }
 
@@ -593,17 +652,28 @@ impl World {
     /// guarantee covers that moment, so only scenarios do it.
     pub fn suspend(&mut self, node: usize) {
         // Let the node read its wall clock, which may just have stepped back.
-        self.handle_input(node, Input::Timeout);
+        for shard in self.options.shards_of(node) {
+            self.handle_input(shard, Input::Timeout);
+        }
         if self.processes[node].is_up() {
-            self.trace.log(self.now, format_args!("n{} is suspended", node + 1));
-            self.processes[node].clock.suspended_at = Some(self.now);
+            self.trace
+                .log(self.now, format_args!("n{} is suspended", self.options.node_of(node) + 1));
+            for shard in self.options.shards_of(node) {
+                self.processes[shard].clock.suspended_at = Some(self.now);
+            }
             self.pause(node);
         }
     }
 
     /// Lets a paused or suspended node continue.
     pub fn resume(&mut self, node: usize) {
-        self.trace.log(self.now, format_args!("n{} resumes", node + 1));
+        for shard in self.options.shards_of(node) {
+            self.resume_shard(shard);
+        }
+    }
+
+    fn resume_shard(&mut self, node: usize) {
+        self.trace.log(self.now, format_args!("{} resumes", self.processes[node].name));
         let process = &mut self.processes[node];
         process.paused = false;
         let slept = process.clock.wake(self.now);
@@ -684,7 +754,8 @@ impl World {
 
     /// Destroys a node's records in a range, and opens a gap for it.
     pub fn lose_range(&mut self, node: usize, gap: LostTokenRange) {
-        self.trace.log(self.now, format_args!("fault: n{} loses {gap:?}", node + 1));
+        self.trace
+            .log(self.now, format_args!("fault: {} loses {gap:?}", self.processes[node].name));
         let stored = self.record_keys_on(node);
         let process = &mut self.processes[node];
         process.disk.lose_block(gap);
@@ -726,9 +797,10 @@ impl World {
 
     /// Cuts every link from and to a node.
     pub fn isolate(&mut self, node: usize) {
-        for other in 0..self.processes.len() {
-            self.network.set_cut(node, other, true);
-            self.network.set_cut(other, node, true);
+        let links: Vec<_> = (0..self.processes.len()).map(|other| (node, other)).collect();
+        for (one, other) in self.links_of_whole_nodes(&links) {
+            self.network.set_cut(one, other, true);
+            self.network.set_cut(other, one, true);
         }
         self.record_health();
     }

@@ -80,7 +80,7 @@ impl World {
             return self.lose_random_site();
         }
         let config = self.rings.newest();
-        let is_small = |ring: &Ring| ring.members().len() < MEMBERS_MIN;
+        let is_small = |ring: &Ring| ring.node_count() < MEMBERS_MIN;
         if config.old_ring.iter().chain([&config.ring]).any(is_small) {
             return;
         }
@@ -90,7 +90,7 @@ impl World {
         let Some(node) = self.node_index(id) else {
             return;
         };
-        if self.may_die(node) {
+        if self.options.shards_of(node).all(|shard| self.may_die(shard)) {
             self.count_fault("nodes_lost_in_sites", self.options.sites.is_on());
             self.kill_permanently(node);
         } else {
@@ -99,15 +99,20 @@ impl World {
     }
 
     /// Kills a node, and never starts it again.
-    pub(crate) fn kill_permanently(&mut self, node: usize) {
-        self.trace.log(self.now, format_args!("n{} dies permanently", node + 1));
-        self.node_loss.dead.insert(node);
+    pub fn kill_permanently(&mut self, node: usize) {
+        self.trace
+            .log(self.now, format_args!("n{} dies permanently", self.options.node_of(node) + 1));
+        self.node_loss.dead.extend(self.options.shards_of(node));
         self.crash(node, None);
     }
 
     /// Returns the names of the permanently dead nodes that the cluster configuration still includes.
     pub(crate) fn dead_members(&self) -> Vec<String> {
-        let dead = self.node_loss.dead.iter().map(|node| &self.processes[*node]);
+        let dead = self
+            .node_loss
+            .dead
+            .range(..self.options.node_count())
+            .map(|node| &self.processes[*node]);
         dead.filter(|dead| self.rings.newest().members_of_either_ring().contains(&dead.id))
             .map(|dead| dead.name.clone())
             .collect()
@@ -136,7 +141,7 @@ impl World {
         }
         let dead = self.node_loss.dead.clone();
         for target in (0..self.processes.len()).filter(|node| !dead.contains(node)) {
-            for &node in &dead {
+            for &node in dead.range(..self.options.node_count()) {
                 let node = self.processes[node].name.clone();
                 self.send_admin_to(
                     target,

@@ -60,6 +60,7 @@ impl Options {
             strong: StrongOptions::NONE,
             data: DataOptions::default(),
             sites: super::SiteOptions::default(),
+            shards: super::ShardOptions::default(),
             upgrades: false,
             disabled_faults: Vec::new(),
         }

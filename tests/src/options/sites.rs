@@ -19,7 +19,7 @@ pub const OVERLAP_BUCKET: &str = "overlap";
 /// The sites of a run. By default there is one site, and buckets specify N instead of a placement.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SiteOptions {
-    /// The site of each node, spare ones included, as an index of [`SITES`]. Empty by default.
+    /// The site of each process, spare ones included, as an index of [`SITES`]. Empty by default.
     pub node_sites: Vec<usize>,
     /// The number of zones, to which the nodes are assigned in turn. Zero puts all into the default zone.
     pub zones: usize,

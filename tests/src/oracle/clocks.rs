@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use quorate_core::node::Node;
-use quorate_ring::{NodeId, Ring};
+use quorate_ring::{MachineId, Ring};
 use quorate_runtime::message::Message;
 use quorate_wire::{GetReply, WriteReply};
 
@@ -21,10 +21,10 @@ const SKEW_MAX_MS: u64 = 1_000;
 /// How far cluster time may be behind, in milliseconds: a peer's reading may also be a second old.
 pub(super) const BEHIND_MAX_MS: u64 = SKEW_MAX_MS + 1_100;
 
-/// The peers whose clocks a process has read, and whether it has established cluster time.
+/// The other nodes whose clocks a process has read, and whether it has established cluster time.
 #[derive(Debug, Default)]
 pub(super) struct ClockReadings {
-    responders: BTreeSet<NodeId>,
+    responders: BTreeSet<MachineId>,
     is_confirmed: bool,
 }
 
@@ -50,13 +50,14 @@ impl World {
         let moment = self.processes[node].clock.moment(self.now);
         let correct_ms = self.correct_ms(self.now);
         if moment.wall_ms != correct_ms {
-            self.wrong_clocks.insert(node);
+            self.wrong_clocks.insert(self.options.node_of(node));
         }
         let Some(time_ms) = machine.state_view().cluster_time_ms(moment) else {
             if let Input::Message(from, message) = input
                 && matches!(**message, Message::HeartbeatResponse { .. })
+                && !from.shares_machine_with(self.processes[node].id)
             {
-                self.observers[node].clocks.responders.insert(*from);
+                self.observers[node].clocks.responders.insert(from.machine());
             }
             return Ok(());
         };
@@ -86,9 +87,8 @@ impl World {
     fn has_majority_readings(&self, node: usize, ring: &Ring) -> bool {
         let responders = &self.observers[node].clocks.responders;
         let me = &self.members[node];
-        let missing = ring
-            .members_in_site(&me.site)
-            .filter(|member| member.id != me.id && !responders.contains(&member.id));
+        let nodes = ring.nodes().filter(|node| node.site == me.site).map(|node| node.id.machine());
+        let missing = nodes.filter(|node| *node != me.id.machine() && !responders.contains(node));
         missing.count() <= responders.len()
     }
 

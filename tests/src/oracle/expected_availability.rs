@@ -265,6 +265,18 @@ impl World {
         healthy
     }
 
+    /// Returns whether a process is a member that can stand in for one of `owners`: the same shard of another
+    /// node. So the oracle expects what the same nodes would give with one shard.
+    fn is_fallback_for(&self, process: usize, owners: &[usize]) -> bool {
+        !owners.contains(&process)
+            && self.rings.newest().ring.member(self.processes[process].id).is_some()
+            && self.is_same_shard(process, owners)
+    }
+
+    fn is_same_shard(&self, process: usize, owners: &[usize]) -> bool {
+        owners.iter().all(|owner| self.members[*owner].shard == self.members[process].shard)
+    }
+
     /// Returns whether `node` and all owners of a key, in all sites, have been healthy and connected.
     fn reaches_all_copies(&self, node: usize, key: u32, since: u64) -> bool {
         let owners = &self.layout.owners[index_of(key)];
@@ -396,6 +408,7 @@ impl World {
         // Members that exchange heartbeats with all others notice a recovery without waiting for gossip.
         let is_in_touch = self.options.neighbour_rings > 1
             && !self.options.sites.is_on()
+            && self.is_same_shard(node, &self.layout.owners[index_of(key)])
             && self.rings.newest().ring.member(self.processes[node].id).is_some();
         let settled = if is_in_touch && error.is_some() { DETECTION_TIME } else { SETTLE_TIME };
         let Some((healthy, needed)) = enough(settled) else {
@@ -499,13 +512,10 @@ impl World {
                 && !self.health.was_unregistered(**owner, began)
         };
         let replicas = owners.iter().filter(is_intact).count();
-        let ring = &self.rings.newest().ring;
         let fallbacks = (0..self.processes.len()).filter(|other| {
-            let is_member = ring.member(self.processes[*other].id).is_some();
             self.options.sloppy
-                && is_member
+                && self.is_fallback_for(*other, owners)
                 && self.is_same_site(node, *other)
-                && !owners.contains(other)
                 && responds(*other)
         });
         let away = owners.iter().filter(|owner| self.is_unreachable(node, **owner));
@@ -643,7 +653,6 @@ impl World {
         let attempt = &waiting.attempt;
         let began = waiting.deadline.saturating_sub(attempt.timeout);
         let since = began.checked_sub(settled)?;
-        let newest = self.rings.newest();
         let all = self.healthy_group(node, &self.local_owners(node, key), since);
         if !all.contains(&node) {
             return None;
@@ -656,11 +665,6 @@ impl World {
             };
             return Some((self.readable_nodes(node, read, began, since), needed));
         }
-        let members = newest.ring.members();
-        let is_member = |node: usize| {
-            let id = self.processes[node].id;
-            members.iter().any(|member| member.id == id)
-        };
         let owners = &self.local_owners(node, key);
         let replicas = |level: HealthLevel| {
             let intact = |node: &&usize| {
@@ -678,8 +682,7 @@ impl World {
         let stored = replicas(HealthLevel::Writable);
         let with_space = replicas(HealthLevel::HasSpace);
         let others = all.iter().filter(|node| {
-            !owners.contains(node)
-                && is_member(**node)
+            self.is_fallback_for(**node, owners)
                 && !self.fallbacks.was_full(**node, began)
                 && self.is_healthy(**node, HealthLevel::HasSpace, since)
         });

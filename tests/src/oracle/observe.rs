@@ -513,7 +513,7 @@ impl World {
     /// Returns whether the ring is stable and has at most `replicas` members. A read of all members counts as
     /// a quorum read, even after the ring has grown.
     fn is_whole_ring(&self, replicas: u8) -> bool {
-        self.rings.is_stable() && self.rings.newest().ring.members().len() <= replicas.into()
+        self.rings.is_stable() && self.rings.newest().ring.node_count() <= replicas.into()
     }
 
     /// Returns whether a replica's disk was corrupted, and does not hold this operation again yet. The

@@ -7,6 +7,7 @@
 //! - A write has W copies, PW of them on primaries, in both rings of a ring change. It is sent to all
 //!   replicas in the coordinator's site.
 //! - Fallbacks count only in a sloppy quorum, and only if the response reports them.
+//! - The shards of one node count once.
 //! - A conditional write, and a strict majority write with last-write-wins, first reads a majority.
 //!
 //! Messages are matched to requests by token and time. Concurrent requests can hide a violation, but cannot
@@ -172,12 +173,22 @@ impl RequestedQuorum {
     }
 }
 
+fn count_machines<'a>(members: impl IntoIterator<Item = &'a NodeId>) -> usize {
+    members.into_iter().map(|id| id.machine()).collect::<BTreeSet<_>>().len()
+}
+
 impl ReplicaGroup<'_> {
-    /// Checks the quorum. `primaries` are the nodes that count if they are owners, `all` is the number of
-    /// nodes that took part, and at most `fallbacks` of the remaining nodes count.
-    fn check(&self, primaries: &BTreeSet<NodeId>, all: usize, fallbacks: u8) -> Result<(), String> {
-        let counted = self.owners.nodes.iter().filter(|node| primaries.contains(node)).count();
-        let total = all.min(counted + usize::from(fallbacks));
+    /// Checks the quorum. `primaries` are the members that count if they are owners, `all` are those that
+    /// took part, and at most `fallbacks` of the remaining ones count.
+    fn check(
+        &self,
+        primaries: &BTreeSet<NodeId>,
+        all: &BTreeSet<NodeId>,
+        fallbacks: u8,
+    ) -> Result<(), String> {
+        let counted =
+            count_machines(self.owners.nodes.iter().filter(|node| primaries.contains(node)));
+        let total = count_machines(all).min(counted + usize::from(fallbacks));
         if self.primaries <= counted && self.total <= total {
             return Ok(());
         }
@@ -340,7 +351,7 @@ impl World {
         let primaries = self.contacted(node, quorum, |contact| contact.read_as_primary);
         let all = self.contacted(node, quorum, |contact| contact.read);
         group
-            .check(&primaries, all.len(), fallbacks)
+            .check(&primaries, &all, fallbacks)
             .map_err(|problem| format!("ends a read that {problem}"))
     }
 
@@ -379,7 +390,7 @@ impl World {
         let hinted = if quorum.is_sloppy { reply.hinted } else { 0 };
         for group in reading.iter().chain(&other) {
             group
-                .check(&holders, holders.len(), hinted)
+                .check(&holders, &holders, hinted)
                 .map_err(|problem| format!("acknowledges a write that {problem}"))?;
         }
         // The earlier steps of the write may have used another ring.

@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement};
+use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement, Ring};
 
 use super::{CheckResult, Violation};
 
@@ -21,6 +21,8 @@ pub struct RingHistory {
     /// The earlier cluster configurations, each with the simulated time at which the next one replaced it.
     earlier: Vec<(Arc<ClusterConfig>, u64)>,
     changes: u64,
+    /// How many changes of the number of shards have been completed, and how many aborted.
+    pub(crate) shard_changes: [u64; 2],
     moving_since: u64,
     directory_losses: BTreeMap<NodeId, DirectoryLoss>,
 }
@@ -47,6 +49,7 @@ impl RingHistory {
             newest: Arc::new(initial),
             earlier: Vec::new(),
             changes: 0,
+            shard_changes: [0; 2],
             moving_since: 0,
             directory_losses: BTreeMap::new(),
         }
@@ -78,7 +81,7 @@ impl RingHistory {
         self.newest.phase == Phase::Stable
     }
 
-    /// Returns the number of members in the smallest ring in force since the given time.
+    /// Returns the number of nodes in the smallest ring in force since the given time.
     #[must_use]
     pub fn min_size_since(&self, at: u64) -> u8 {
         let least = self.since(at).map(|config| min_size(config)).min();
@@ -138,7 +141,14 @@ impl RingHistory {
             return Ok(false);
         }
         check_partition_owners(config, at)?;
+        super::shards::check_config(config, at)?;
         self.changes += u64::from(config.phase == Phase::Stable);
+        if config.phase == Phase::Stable
+            && self.newest.phase != Phase::Stable
+            && config.old_ring.as_ref().is_some_and(|old| old.shards() != config.ring.shards())
+        {
+            self.shard_changes[usize::from(self.newest.phase == Phase::Moving)] += 1;
+        }
         if config.phase == Phase::Moving && self.newest.phase != Phase::Moving {
             self.moving_since = at;
         }
@@ -159,18 +169,22 @@ impl RingHistory {
     }
 }
 
-/// Returns the number of ring members. During a ring change, this is the smaller count of the old and the new
+/// Returns the number of nodes. During a ring change, this is the smaller count of the old and the new
 /// ring.
 fn min_size(config: &ClusterConfig) -> usize {
     let old = config.old_ring.iter().filter(|_| config.phase != Phase::Stable);
-    let sizes = old.map(|ring| ring.members().len());
-    sizes.fold(config.ring.members().len(), usize::min)
+    let sizes = old.map(Ring::node_count);
+    sizes.fold(config.ring.node_count(), usize::min)
 }
 
 fn check_partition_owners(config: &ClusterConfig, at: u64) -> CheckResult {
     let ring = &config.ring;
-    let in_site =
-        |site| ring.members_in_site(site).count().min(ring.configured_replicas_max().into());
+    let in_site = |site| {
+        ring.nodes()
+            .filter(|node| node.site == site)
+            .count()
+            .min(ring.configured_replicas_max().into())
+    };
     let want: usize = ring.sites().map(in_site).sum();
     for partition in (0..ring.partitions().count()).map(Partition) {
         let owners = ring.partition_owners(partition, Placement::ALL_REPLICAS);

@@ -142,6 +142,7 @@ impl World {
     /// Schedules a request to arrive at `arrival`, or to be lost if that is `None`.
     pub(crate) fn plan_request(&mut self, mut attempt: Attempt, arrival: Option<u64>) {
         self.route_to_client_site(&mut attempt);
+        self.route_to_shard(&mut attempt);
         // In the recovery phase, clients skip permanently dead nodes. The operator avoids a lost site
         // immediately.
         let avoids = !self.faults_on

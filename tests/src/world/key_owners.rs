@@ -14,7 +14,7 @@ use bytes::Bytes;
 use quorate_model::storage::RecordKey;
 use quorate_ring::{
     BucketPlacements, Change, ChangePlan, ClusterConfig, ClusterVersion, Member, NodeId,
-    PartitionCount, Placement, Ring, StagedChanges, Token,
+    PartitionCount, Placement, Ring, Shard, StagedChanges, Token,
 };
 use quorate_runtime::{
     cluster::buckets::{Catalogue, DEFAULT_BUCKET},
@@ -73,7 +73,7 @@ impl KeyLayout {
     /// If the product cannot make a ring of the nodes.
     #[must_use]
     pub fn new(names: &[String], options: &Options, keys: &[Bytes]) -> Self {
-        let ring = initial_ring(&names[..options.nodes], &options.sites);
+        let ring = initial_ring(&names[..options.nodes], options);
         let buckets = catalogue(&ring, options);
         let bucket = buckets.find(options.bucket());
         let bucket = bucket.expect("both buckets exist from the start");
@@ -158,7 +158,9 @@ impl KeyLayout {
     /// Returns the member with this name.
     #[must_use]
     pub fn member(name: &str) -> Member {
-        Member::new(name, "127.0.0.1:7400", "default", 1).expect("the simulator's names are good")
+        let (node, shard) = Shard::split_member_name(name);
+        let node = Member::new(node, "127.0.0.1:7400", "default", 1);
+        node.and_then(|node| node.to_shard(shard)).expect("the simulator's names are good")
     }
 
     /// Returns the member with this name, in its site.
@@ -168,8 +170,9 @@ impl KeyLayout {
     /// If the name is not that of a node.
     #[must_use]
     pub fn member_in(name: &str, sites: &SiteOptions) -> Member {
-        let number: usize = name[1..].parse().expect("nodes are named n1, n2 and so on");
         let mut member = Self::member(name);
+        let number: usize =
+            member.node_name()[1..].parse().expect("nodes are named n1, n2 and so on");
         if let Some(zone) = (number - 1).checked_rem(sites.zones) {
             member.zone = format!("z{zone}");
         }
@@ -295,12 +298,14 @@ fn index_documents(catalogue: &mut Catalogue, author: NodeId) {
     catalogue.create_index(author, DOCUMENT_BUCKET, &index).expect("documents may have an index");
 }
 
-fn initial_ring(names: &[String], sites: &SiteOptions) -> Ring {
+fn initial_ring(names: &[String], options: &Options) -> Ring {
+    let (sites, shards) = (&options.sites, options.shards.initial);
     let members = names.iter().map(|name| KeyLayout::member_in(name, sites));
     let nodes = u32::try_from(names.len()).expect("a ring has few members");
     let partitions = PartitionCount::new(PARTITIONS_MIN.max(nodes.next_power_of_two()))
         .expect("a power of two in range");
-    let ring = Ring::initial(members.collect(), partitions, TOKEN_SEED, REPLICAS_MAX);
+    let ring =
+        Ring::initial_with_shards(members.collect(), shards, partitions, TOKEN_SEED, REPLICAS_MAX);
     let ring = ring.expect("a few distinct members make a ring");
     if !sites.is_on() {
         return ring;

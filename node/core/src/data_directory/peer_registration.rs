@@ -13,6 +13,9 @@
 //! A zone's nodes may have been restored together. So with three or more zones, creating dots under the
 //! directory's uuid also requires a majority of the members in the other zones.
 //!
+//! The shards of a node are restored together too, so siblings are no witnesses: the majority for creating
+//! dots is one among the members on other nodes, and the other majorities must amount to whole nodes.
+//!
 //! If even one member rejects, the data directory was restored, rolled back or copied. The directory
 //! then gets a new uuid, which the cluster configuration does not name, and the node is rebuilt.
 //!
@@ -32,8 +35,9 @@ use quorate_model::storage::{
         process_state::ProcessLifecycleState,
     },
 };
-use quorate_ring::{NodeId, NodeUuid};
+use quorate_ring::{NodeId, NodeUuid, Shard};
 use quorate_runtime::{
+    cluster::is_ring_member,
     context::Cx,
     effect::{
         internal_message::InternalEvent, observability_event::Event, outbox::AfterPersistAction,
@@ -58,9 +62,20 @@ const MEMBERS_PER_PENDING_ANNOUNCE: usize = 25;
 /// From this many zones on, a node's own zone does not vouch for its data directory.
 const INDEPENDENT_ZONES_MIN: usize = 3;
 
+/// Returns the members that can vouch for this member's data directory: those on other nodes. Shards that a
+/// lower number of shards has taken out of the ring are stopped, and would prevent a majority.
+fn witnesses(cx: &Cx<'_>) -> Vec<NodeId> {
+    let config = &cx.cluster.config;
+    let is_first = |id| config.member(id).is_some_and(|member| member.shard == Shard::FIRST);
+    let mut members = config.members_of_either_ring();
+    members.retain(|id| !id.shares_machine_with(cx.cluster.me));
+    members.retain(|id| is_ring_member(config, *id) || is_first(*id));
+    members
+}
+
 impl PeerRegistration {
     /// True if the members that have confirmed the data directory include one that knows its last registered
-    /// state, even if this node's whole zone was rolled back. `others` are all members but this node.
+    /// state, even if this node's whole zone was rolled back. `others` are its [`witnesses`].
     fn may_allocate_dots(&self, cx: &Cx<'_>, others: &[NodeId]) -> bool {
         let has_majority = |nodes: &[NodeId]| {
             let confirmed = nodes.iter().filter(|node| self.confirmed_by.contains(node));
@@ -369,7 +384,11 @@ impl DirectoryTrustState {
         // join it, may be permanently gone.
         let voters = cx.cluster.config.voters.iter().map(|voter| &voter.node);
         let agree = voters.filter(|node| **node == cx.cluster.me || has_confirmed(node));
-        let majority = cx.cluster.config.voters.len() < 2 * agree.count();
+        let majority = cx
+            .cluster
+            .ring
+            .shards()
+            .is_majority_of_nodes(agree.count(), cx.cluster.config.voters.len());
         let now = cx.now.mono;
         let waited = registration.started_at + cx.limits.registration_wait <= now;
         let up = others.iter().filter(|node| cx.cluster.is_up(**node));
@@ -384,7 +403,7 @@ impl DirectoryTrustState {
             .cluster
             .has_local_site_majority(|node| node == cx.cluster.me || has_confirmed(&&node));
         let accepts_in_site = in_site && is_named && current && (all || waited);
-        let may_allocate_dots = registration.may_allocate_dots(cx, &others);
+        let may_allocate_dots = registration.may_allocate_dots(cx, &witnesses(cx));
         let state = &mut self.registration.state;
         match state {
             State::ChangingUuid { .. } | State::Complete => {}

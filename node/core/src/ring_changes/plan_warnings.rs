@@ -186,9 +186,8 @@ impl PlanWarningInputs<'_> {
 
     /// Warns about buckets with a low replication factor, which adding nodes does not raise.
     fn few_replicas_warning(&self) -> Option<String> {
-        let count = |ring: &Ring| ring.members().len();
-        let old = count(self.old);
-        let new = count(&self.plan.ring);
+        let old = self.old.node_count();
+        let new = self.plan.ring.node_count();
         let usual = new.min(DEFAULT_REPLICAS.into());
         let small = self.buckets.iter().filter(|bucket| usize::from(bucket.n) < usual);
         let first = &small.clone().next()?.name;
@@ -225,13 +224,14 @@ impl PlanWarningInputs<'_> {
             let new_partition = new.partitions().partition_of_token(token);
             let owners = [(self.old, old_partition), (new, new_partition)]
                 .map(|(ring, partition)| ring.partition_owners(partition, bucket.placement()));
-            let is_spare =
-                |node: &NodeId| !is_down(*node) && !owners.iter().any(|it| it.contains(node));
+            let is_spare = |node: &NodeId| {
+                !is_down(*node) && !owners.iter().flatten().any(|it| it.shares_machine_with(*node))
+            };
             // Fallbacks are counted only in a single site, where any of them can replace any owner.
             let is_sloppy = bucket.sloppy
                 && !mode::bucket_rules(bucket).uses_consensus()
                 && !ring.has_several_sites();
-            let members = self.old.members().iter().filter(|_| is_sloppy).map(|member| member.id);
+            let members = self.old.nodes().filter(|_| is_sloppy).map(|member| member.id);
             let spare: Vec<_> = members.filter(is_spare).take(bucket.n.into()).collect();
             let fallbacks = SloppyFallbacks::Spare(&spare);
             new.sites()

@@ -5,8 +5,11 @@
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
-use quorate_model::storage::{Write, cluster_state::META_STAGED_CHANGES_KEY};
-use quorate_ring::{Change, ClusterConfig, Member, NodeId, Phase, RingEpoch, StagedChanges};
+use quorate_model::{
+    format_gate,
+    storage::{Write, cluster_state::META_STAGED_CHANGES_KEY},
+};
+use quorate_ring::{Change, ClusterConfig, Member, NodeId, Phase, RingEpoch, Shard, StagedChanges};
 use quorate_runtime::{
     context::{Cx, Origin},
     effect::{
@@ -59,7 +62,7 @@ impl RingChangeStaging {
         let config = &cx.cluster.config;
         let old = &cx.cluster.ring;
         for member in config.dead.iter().filter_map(|node| old.member(*node)) {
-            next.stage(cx.cluster.me, Change::Remove(member.name.clone()));
+            next.stage(cx.cluster.me, Change::Remove(member.node_name().to_owned()));
         }
         for change in changes {
             for change in combine_with_staged(cx.cluster.me, &mut next, change)? {
@@ -79,6 +82,12 @@ impl RingChangeStaging {
         PlanInputs::new(cx.cluster, &next)
             .check()
             .map_err(|error| invalid_argument_error(error.to_string()))?;
+        if matches!(
+            change,
+            StagedChange::Join { .. } | StagedChange::Replace { .. } | StagedChange::Shards { .. }
+        ) {
+            check_all_shards_have_joined(cx, &next)?;
+        }
         self.staged = next;
         Ok(())
     }
@@ -201,6 +210,7 @@ fn combine_with_staged(
             | Change::Weight(..)
             | Change::Zone(..)
             | Change::Resize(_)
+            | Change::Shards(_)
             | Change::Placement(..)
             | Change::Bucket(..) => continue,
         };
@@ -282,6 +292,21 @@ fn inherit_zone_and_weight(cx: &Cx<'_>, old: &str, mut new: Member) -> Member {
     new
 }
 
+/// Fails if the staged changes add a shard that its node does not run.
+fn check_all_shards_have_joined(cx: &Cx<'_>, staged: &StagedChanges) -> Result<(), ErrorBody> {
+    let ring = &cx.cluster.ring;
+    let is_missing = |(node, shard): &(&Member, Shard)| {
+        *shard != Shard::FIRST && !cx.cluster.is_known_node(node.id_of_shard(*shard))
+    };
+    let Some((Member { name, .. }, _)) = staged.joining_shards(ring).find(is_missing) else {
+        return Ok(());
+    };
+    let shards = staged.shards().unwrap_or_else(|| ring.shards());
+    Err(invalid_argument_error(format!("{name} runs fewer than {shards} shards"))
+        .with_outcome_text("; nothing was staged")
+        .with_advice(&format!("Restart {name} with {shards} shards")))
+}
+
 /// True if a change may be part of removing lost nodes, which is allowed during another ring change. The
 /// last member of a site can be removed only after the buckets have left that site.
 fn is_part_of_dead_node_removal(cx: &Cx<'_>, change: &StagedChange) -> bool {
@@ -327,6 +352,10 @@ fn expand_into_ring_changes(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Ch
         StagedChange::Weight { node, weight } => Change::Weight(node, weight),
         StagedChange::Zone { node, zone } => Change::Zone(node, zone),
         StagedChange::Resize { partitions } => Change::Resize(partitions),
+        StagedChange::Shards { count } => {
+            format_gate::SHARDS.require_enabled(cx.cluster.cluster_format_version())?;
+            Change::Shards(count)
+        }
         StagedChange::Placement { name, counts } => Change::Placement(name, counts),
         StagedChange::Bucket { name, target } => {
             cx.cluster.catalogue.find_active_generation(&name)?;

@@ -7,7 +7,8 @@
 //!
 //! Only *watched* peers get regular heartbeats: gossip neighbours and the targets of recent requests. So the
 //! traffic does not grow with the cluster. Any other peer counts as unreachable while gossip reports it down.
-//! If all nodes verified that, their handshakes would flood a slow peer.
+//! If all nodes verified that, their handshakes would flood a slow peer. With up to ten nodes, a shard also
+//! watches the same shard of all other nodes.
 //!
 //! All peers get one heartbeat after startup and after a clock correction. In a small cluster they also get
 //! one when a network partition is suspected, and are watched while alive but unreachable. A large cluster
@@ -366,7 +367,7 @@ impl Heartbeats {
             out.emit_internal_event(InternalEvent::PeersLost);
         }
         if has_lost_neighbour {
-            self.on_neighbour_lost(gossip, is_large);
+            self.on_neighbour_lost(out.me, gossip, is_large);
         }
         let awaits = self.peers.values().any(|peer| peer.is_response_pending());
         // While some peer's heartbeat is being retried, delay the regular heartbeats until the next
@@ -374,8 +375,11 @@ impl Heartbeats {
         self.next_timeout = if awaits { now + RESEND_INTERVAL } else { self.next_round };
     }
 
-    fn on_neighbour_lost(&mut self, gossip: &Gossip, is_large: bool) {
-        let neighbours = self.peers.iter().filter(|(node, _)| gossip.is_neighbour(**node));
+    fn on_neighbour_lost(&mut self, me: NodeId, gossip: &Gossip, is_large: bool) {
+        // A network partition never separates siblings.
+        let is_remote = |node: NodeId| !node.shares_machine_with(me);
+        let neighbours =
+            self.peers.iter().filter(|(node, _)| gossip.is_neighbour(**node) && is_remote(**node));
         let lost = neighbours.clone().filter(|(_, peer)| peer.is_unreachable()).count();
         if is_large {
             self.is_isolated |= lost == neighbours.count();
@@ -396,7 +400,12 @@ impl Heartbeats {
         let known = |node: &NodeId| (*node, self.peers.get(node).copied().unwrap_or(new));
         self.peers = peers.iter().map(known).collect();
         self.addresses.retain(|node, _| self.peers.contains_key(node));
-        for node in out.take_recently_used_peers() {
+        self.watch(out.take_recently_used_peers());
+    }
+
+    /// Sends these peers regular heartbeats for the next few intervals.
+    pub(crate) fn watch(&mut self, peers: impl IntoIterator<Item = NodeId>) {
+        for node in peers {
             if let Some(peer) = self.peers.get_mut(&node) {
                 peer.rounds_left = peer.rounds_left.max(HEARTBEATS_AFTER_LAST_REQUEST);
             }

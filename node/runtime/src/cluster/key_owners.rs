@@ -216,7 +216,8 @@ impl Cluster {
     }
 
     /// Returns the key's fallbacks in the sites that satisfy `includes_site`, in order of preference. Owners
-    /// in either ring are excluded.
+    /// in either ring are excluded. While the number of shards changes, the rings offer different shards of
+    /// the same nodes, so this compares machines.
     fn fallbacks_in_sites(
         &self,
         record_key: &RecordKey,
@@ -230,7 +231,8 @@ impl Cluster {
                 self.owners_in_ring(ring, record_key).filter(|owners| includes_site(owners.site))
             {
                 for node in ring.fallbacks_in_site(partition, owners).take(FALLBACKS_MAX) {
-                    if !holders.contains(&node) && !fallbacks.contains(&node) {
+                    if !holders.iter().chain(&fallbacks).any(|used| used.shares_machine_with(node))
+                    {
                         fallbacks.push(node);
                     }
                 }
@@ -240,10 +242,18 @@ impl Cluster {
     }
 
     /// Returns the key's fallbacks in all sites, and its owners, which may have been fallbacks in an earlier
-    /// ring. Omits the members that were declared dead.
+    /// ring. So may their siblings, if that ring had another number of shards. Omits the members that were
+    /// declared dead.
     pub fn possible_hint_holders(&self, record_key: &RecordKey) -> Vec<NodeId> {
         let mut nodes = self.fallbacks_in_sites(record_key, |_| true);
         nodes.extend(self.owners_in_both_rings(record_key));
+        for ring in [&self.ring].into_iter().chain(&self.second_ring) {
+            for id in ring.members().iter().map(|member| member.id) {
+                if nodes.iter().any(|node| node.shares_machine_with(id)) && !nodes.contains(&id) {
+                    nodes.push(id);
+                }
+            }
+        }
         nodes.retain(|node| !self.config.dead.contains(node));
         nodes
     }

@@ -13,7 +13,9 @@ use std::{sync::Arc, time::Duration};
 use litemap::LiteMap;
 use quorate_gossip::MemberState;
 use quorate_model::{format_gate, storage::Write};
-use quorate_ring::{ClusterConfig, MEMBERS_MAX, Member, NodeId, Ring, RingEpoch, check_address};
+use quorate_ring::{
+    ClusterConfig, MEMBERS_MAX, Member, NodeId, Ring, RingEpoch, Shard, check_address,
+};
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 
 use crate::{
@@ -105,6 +107,9 @@ impl Cluster {
         out: &mut Outbox,
         member: &Member,
     ) -> Result<JoinResponse, ErrorBody> {
+        if member.shard != Shard::FIRST && self.config.member(member.id).is_none() {
+            format_gate::SHARDS.require_enabled(self.cluster_format_version())?;
+        }
         match self.config.member(member.id) {
             Some(known) => self.handle_member_rejoin(out, &known.clone(), member)?,
             None => self.register_joining_node(out, member)?,
@@ -360,18 +365,21 @@ impl Cluster {
         has_changed
     }
 
-    /// Handles an operator's request to forget a node outside the ring. Fails while that node is
-    /// up.
+    /// Handles an operator's request to forget a node outside the ring with all its shards, or a single
+    /// further shard. Fails while one of them is up.
     pub fn forget_node(&mut self, out: &mut Outbox, name: &str) -> Result<(), ErrorBody> {
         let id = NodeId::from_name(name);
-        if self.is_confirmed_alive_by_gossip(id) || id == self.me {
+        let mut shards: Vec<PendingMember> = self.pending_shards_of(id).cloned().collect();
+        shards.retain(|shard| shard.member.id == id || shard.member.node_name() == name);
+        let mut ids = shards.iter().map(|shard| shard.member.id).chain([id]);
+        if ids.any(|id| self.is_confirmed_alive_by_gossip(id) || id == self.me) {
             let message = format!(
                 "{name} is not in the ring, but is still up: stop it, and repeat this command \
                  once cluster status shows it down"
             );
             return Err(ErrorBody::new(ErrorCode::Conflict, message));
         }
-        if let Some(pending) = self.pending_members.get(&id).cloned() {
+        for pending in shards {
             let since = LastSeen::now(self.now.mono);
             let version = pending.version.saturating_add(1);
             if !self.apply_node_removal(out, pending.member, version, since) {
@@ -381,6 +389,12 @@ impl Cluster {
             self.persist_and_broadcast_members(out);
         }
         Ok(())
+    }
+
+    /// Returns the pending members that are on the same machine as `node`.
+    fn pending_shards_of(&self, node: NodeId) -> impl Iterator<Item = &PendingMember> {
+        let all = self.pending_members.values();
+        all.filter(move |pending| pending.member.id.shares_machine_with(node))
     }
 
     /// Merges a peer's encoded member list into this node's.
@@ -506,6 +520,11 @@ impl Cluster {
             let version = self.addresses.address_version(member.id).saturating_add(1);
             let since = LastSeen::now(self.now.mono);
             changed |= self.apply_node_removal(out, member.clone(), version, since);
+            // The node's shards outside the ring have died with it.
+            let siblings = self.pending_shards_of(member.id).filter(|it| it.member.id != member.id);
+            for PendingMember { member, version, .. } in siblings.cloned().collect::<Vec<_>>() {
+                changed |= self.apply_node_removal(out, member, version.saturating_add(1), since);
+            }
         }
         if changed {
             self.persist_member_list(out);

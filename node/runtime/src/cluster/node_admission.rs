@@ -47,9 +47,10 @@ impl Cluster {
         )))
     }
 
-    /// Admits the nodes whose join is staged, and revokes admission if a staged join was withdrawn.
+    /// Admits the members that the staged changes add, and revokes admission if a staged join was withdrawn.
     pub fn admit_nodes_with_staged_join(&mut self, out: &mut Outbox, staged: &StagedChanges) {
-        self.staged_joins = staged.joining_members().collect();
+        let joining = staged.joining_shards(&self.ring);
+        self.staged_joins = joining.map(|(node, shard)| node.id_of_shard(shard)).collect();
         self.recompute_unadmitted_nodes(out);
     }
 

@@ -120,7 +120,7 @@ impl MemberRecord {
     /// If the name, address, zone or weight is invalid.
     pub fn to_ring_member(&self) -> Result<Member, MemberError> {
         let site = if self.site.is_empty() { DEFAULT_SITE_NAME } else { &self.site };
-        Member::new(&self.name, &self.address, &self.zone, self.weight)?.with_site(site)
+        Member::of_any_shard(&self.name, &self.address, &self.zone, self.weight)?.with_site(site)
     }
 }
 

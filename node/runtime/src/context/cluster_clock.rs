@@ -3,9 +3,12 @@
 //! Peers report their clocks in heartbeat responses. While there is a last-write-wins bucket,
 //! the node also stores an upper bound for the timestamps that it issues. It checks that bound every
 //! few seconds, early enough that the time never reaches it.
+//!
+//! The shards of a node share a clock, which must count once however many of them run. So a sample from any
+//! shard is recorded under the id of the first, and samples from siblings are ignored.
 
 use quorate_model::storage::{Command, Table};
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, Shard};
 
 use crate::{
     cluster::hybrid_clock::{HybridClock, META_TIMESTAMP_BOUND_KEY},
@@ -57,7 +60,9 @@ impl Cx<'_> {
         // The clocks of known nodes outside the ring count too: they help a small cluster outvote a
         // wrong clock.
         if self.cluster.heartbeats.is_recent_heartbeat_id(id, self.now.mono)
-            && self.cluster.is_known_node(from)
+            && let Some(from) =
+                self.cluster.known_member(from).map(|it| it.id_of_shard(Shard::FIRST))
+            && !from.shares_machine_with(self.cluster.me)
             && !self.clock.is_sample_merely_slow(from, wall_ms, rtt_ms, self.now)
         {
             self.clock.record_peer_clock(from, wall_ms, self.now);
@@ -76,11 +81,11 @@ impl Cx<'_> {
         self.clock.retain_peer_clocks(|peer| cluster.is_known_node(peer));
     }
 
-    /// Tells the hybrid clock the ring's current members, whose wall clocks it compares.
+    /// Tells the hybrid clock the ring's current nodes, whose wall clocks it compares.
     pub fn update_clock_members(&mut self) {
         self.forget_departed_clocks();
-        let members = self.cluster.ring.members().iter().map(|member| member.id);
-        let others = members.filter(|node| *node != self.cluster.me);
+        let members = self.cluster.ring.nodes().map(|node| node.id);
+        let others = members.filter(|node| !node.shares_machine_with(self.cluster.me));
         self.clock.set_ring_members(others.clone().collect());
         let is_site_autonomous = self.cluster.has_local_site_majority(|_| true);
         let in_site =

@@ -124,7 +124,7 @@ pub struct PendingGcEpochRaise {
 /// Queues the outputs and internal notices that the node produces while it handles an input.
 #[derive(Debug)]
 pub struct Outbox {
-    me: NodeId,
+    pub(crate) me: NodeId,
     outputs: VecDeque<NodeOutput>,
     loopback: VecDeque<Message>,
     /// The peers that were sent data traffic since the last round of heartbeats.

@@ -10,6 +10,7 @@ use quorate_wire::{Cause, Condition, ErrorBody, ErrorCode, Request};
 use super::{DETECTION_TIME, HealthLevel, SETTLE_TIME, TIMEOUT_MIN};
 use crate::{
     clients::{history::index_of, workload::Call},
+    faults::shards::token_of,
     oracle::{Violation, availability::GUARANTEE, exempt, lost_range_recovery::ReplicaLocator},
     simulated_node::OpenRequest,
     world::{
@@ -153,11 +154,8 @@ impl World {
         };
         // Without a fallback that can respond in time, an unreachable owner cannot make up for a blocked one.
         let config = self.rings.newest();
-        let is_fallback = |other: &usize| {
-            !owners.contains(other)
-                && config.ring.member(self.processes[*other].id).is_some()
-                && !is_blocked(&other)
-        };
+        let is_fallback =
+            |other: &usize| self.is_fallback_for(*other, owners) && !is_blocked(&other);
         let has_fallback = options.sloppy && nodes.iter().any(is_fallback);
         let is_useless = |owner: &&usize| {
             is_blocked(owner) || !has_fallback && self.is_unreachable(node, **owner)
@@ -168,11 +166,11 @@ impl World {
         };
         // A change needs a majority in both rings, and in a ring of two that is both members.
         let rings = config.old_ring.iter().chain([&config.ring]);
-        let mut pairs = rings.filter_map(|ring| match ring.members() {
-            [one, other] if config.phase != Phase::Stable => {
-                Some([one, other].map(|member| self.node_indexes[&member.id]))
-            }
-            _ => None,
+        let pairs = rings.filter(|ring| config.phase != Phase::Stable && ring.node_count() == 2);
+        let mut pairs = pairs.filter_map(|ring| {
+            let shard = ring.shards().shard_of_token(token_of(&attempt.request)?);
+            let pair = ring.nodes().map(|node| self.node_indexes[&node.id_of_shard(shard)]);
+            Some(pair.collect::<Vec<_>>())
         });
         let is_majority_blocked = blocks(owners) || pairs.any(|pair| blocks(&pair));
         // Nodes avoid a congested link until they notice that it has recovered.
@@ -332,10 +330,8 @@ impl World {
 
     /// Returns how many `healthy` nodes can act as fallbacks. Degraded but running owners get no fallback.
     fn fallbacks_among(&self, healthy: &[usize], owners: &[usize], since: u64) -> usize {
-        let ring = &self.rings.newest().ring;
         let others = healthy.iter().filter(|node| {
-            !owners.contains(node)
-                && ring.member(self.processes[**node].id).is_some()
+            self.is_fallback_for(**node, owners)
                 && self.is_healthy(**node, HealthLevel::HasSpace, since)
         });
         let away = owners.iter().filter(|owner| {

@@ -46,9 +46,9 @@ impl World {
             self.is_healthy(*one, HealthLevel::HasSpace, since) && present.iter().all(is_connected)
         };
         let ring = &self.rings.newest().ring;
-        if present.len() + 1 >= self.processes.len()
+        if present.len() + usize::from(self.options.shards.running.get()) >= self.processes.len()
             && present.iter().all(is_healthy)
-            && ring.members().len() >= 3
+            && ring.node_count() >= 3
             && ring.member(self.processes[node].id).is_some()
             && !exempt_if(
                 !has_long_timeout,

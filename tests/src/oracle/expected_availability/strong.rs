@@ -201,7 +201,9 @@ impl World {
             self.rings.newest().voter_data_dir_id(self.processes[node].id) == Some(NodeUuid::ANY);
         let lacks_registration =
             self.processes[node].is_site_only || self.health.was_unregistered(node, since);
-        2 * numbers.copied().filter(responds).count() <= voters.len()
-            && (is_bootstrapping || lacks_registration)
+        (is_bootstrapping || lacks_registration) && {
+            let shards = self.rings.newest().ring_for_reads().shards();
+            !shards.is_majority_of_nodes(numbers.copied().filter(responds).count(), voters.len())
+        }
     }
 }

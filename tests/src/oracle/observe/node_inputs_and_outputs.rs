@@ -9,7 +9,8 @@ use crate::{
     clients::workload::{Attempt, Call},
     oracle::{
         CheckResult, clocks::ClockReadings, forwarded_writes::Forwards, gc::GcFences,
-        quorums::Coordinator, skipped_reads::KnownRecords, timestamps::WriteArrivals,
+        quorums::Coordinator, shards::Witnesses, skipped_reads::KnownRecords,
+        timestamps::WriteArrivals,
     },
     simulated_node::Input,
     world::World,
@@ -23,6 +24,7 @@ pub(crate) struct Observer {
     pub(in crate::oracle) arrivals: WriteArrivals,
     pub(in crate::oracle) forwards: Forwards,
     fences: GcFences,
+    pub(in crate::oracle) witnesses: Witnesses,
     pub(in crate::oracle) known_records: KnownRecords,
 }
 
@@ -38,6 +40,8 @@ impl World {
         if let Input::Message(from, message) = input {
             observer.fences.record_received(*from, message);
             observer.forwards.record_received(*from, message);
+            let responder = matches!(**message, Message::Announced(_)).then_some(*from);
+            self.record_witness(node, machine.state_view().config(), responder);
         }
         self.record_arrivals(node, &machine, input);
         let result = self.check_cluster_time(node, &machine, input);
@@ -60,6 +64,7 @@ impl World {
             message,
             self.now,
         )?;
+        self.check_shard_traffic(node, machine.state_view().config(), to, message)?;
         self.check_forward(node, to, message)?;
         self.check_forwarded_quorum(node, machine, to, message)
     }

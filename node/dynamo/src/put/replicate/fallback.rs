@@ -23,7 +23,11 @@ use super::{ReplicationPhase, is_transient_rejection, send::may_get_ack_from_new
 impl ReplicationPhase {
     /// Sends a hint for the replica `owner` to an unused fallback, in the zone with the fewest copies.
     fn send_to_next_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
-        let free = |node: &NodeId| !self.fallbacks.contains_key(node) && *node != cx.cluster.me;
+        // A write that outlasts a change of the number of shards is offered other shards of the same nodes.
+        let free = |node: &NodeId| {
+            *node != cx.cluster.me
+                && !self.fallbacks.keys().any(|used| used.shares_machine_with(*node))
+        };
         let copies = self.nodes_expected_to_store(cx);
         if let Some(holder) = self.sender.best_fallback(cx.cluster, owner, &copies, free) {
             self.send_to_fallback(cx, holder, owner);

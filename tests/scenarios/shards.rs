@@ -1,0 +1,255 @@
+//! Nodes with several shards: quorums, witnesses, clocks and ring changes count whole nodes.
+
+use quorate_ring::{Phase, ShardCount, Token};
+use quorate_runtime::effect::observability_event::Event;
+use quorate_sim::{
+    Options,
+    test_cluster::{
+        TestCluster,
+        admin::{NodeChange, RingResult, commit},
+    },
+};
+use quorate_wire::{ErrorCode, RingRequest, StagedChange};
+
+/// Returns nodes that run `running` shards, of which the ring has `initial`. Quorums are sloppy.
+fn sharded_cluster(nodes: usize, running: u8, initial: u8) -> TestCluster {
+    TestCluster::with_options(options(nodes).with_shards(running, initial))
+}
+
+fn options(nodes: usize) -> Options {
+    let mut options = Options::fault_free(1);
+    options.nodes = nodes;
+    options.sloppy = true;
+    options.workload.keys = 16;
+    options
+}
+
+/// Returns a key that the first shard holds only if it is the only one.
+fn upper_key(cluster: &TestCluster) -> u32 {
+    let halves = ShardCount::new(2).expect("a power of two");
+    let mut keys = (0..).zip(&cluster.world.layout.record_keys);
+    let found = keys.find(|(_, key)| halves.shard_of_token(Token::new(key.token)).get() == 1);
+    found.expect("the keys are spread over the ring").0
+}
+
+fn stage_shards(cluster: &mut TestCluster, by: usize, count: u8) -> RingResult {
+    let count = ShardCount::new(count).expect("a power of two");
+    cluster.ring_request(by, RingRequest::Stage(StagedChange::Shards { count }))
+}
+
+fn commit_staged(cluster: &mut TestCluster, by: usize) {
+    let digest = cluster.plan_digest(by).expect("a change is staged");
+    let result = cluster.ring_request(by, commit(&digest));
+    assert!(result.is_ok(), "{result:?}");
+}
+
+fn change_shards(cluster: &mut TestCluster, count: u8) {
+    stage_shards(cluster, 0, count).expect("all nodes run enough shards");
+    commit_staged(cluster, 0);
+    cluster.wait_until_settled();
+    assert_eq!(cluster.config().ring.shards().get(), count);
+}
+
+fn rejection(result: RingResult) -> String {
+    result.expect_err("the change is rejected").expect("the node responds").message
+}
+
+#[test]
+fn lone_node_with_several_shards_cannot_store_two_copies() {
+    let mut cluster = sharded_cluster(3, 2, 2);
+    let key = upper_key(&cluster);
+    let [lone, second, third] = [0, 1, 2].map(|position| cluster.owner(key, position));
+    cluster.world.crash(second, None);
+    assert_eq!(cluster.put(lone, key, None).1.code(), None);
+    cluster.world.crash(third, None);
+    cluster.wait(3_000);
+    assert_eq!(cluster.put(lone, key, None).1.code(), Some(ErrorCode::Unavailable));
+}
+
+#[test]
+fn lone_node_cannot_store_two_copies_while_number_of_shards_changes() {
+    let mut cluster = sharded_cluster(4, 2, 1);
+    let key = upper_key(&cluster);
+    let owners = [0, 1, 2].map(|position| cluster.owner(key, position));
+    let fallback = (0..4).find(|node| !owners.contains(node)).expect("one node owns no copy");
+    stage_shards(&mut cluster, fallback, 2).expect("all nodes run two shards");
+    // The change cannot leave its first phase without this owner.
+    cluster.world.crash(owners[0], None);
+    cluster.wait(8_000);
+    commit_staged(&mut cluster, fallback);
+    cluster.wait(1_000);
+    assert_eq!(cluster.config().phase, Phase::Moving);
+    assert_eq!(cluster.put(owners[1], key, None).1.code(), None);
+
+    cluster.world.crash(owners[1], None);
+    cluster.world.crash(owners[2], None);
+    cluster.wait(8_000);
+    assert_eq!(cluster.put(fallback, key, None).1.code(), Some(ErrorCode::Unavailable));
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn number_of_shards_rises_and_falls_without_losing_writes() {
+    let mut cluster = sharded_cluster(3, 4, 1);
+    for count in [4, 2] {
+        let written: Vec<_> = (0..16).map(|key| (key, cluster.put(0, key, None).0)).collect();
+        change_shards(&mut cluster, count);
+        for (key, op) in written {
+            assert!(cluster.get(1, key, 2).ops().contains(&op));
+        }
+    }
+    cluster.finish();
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn change_of_shards_is_aborted_by_operator_and_by_removal_of_dead_node() {
+    let mut cluster = sharded_cluster(4, 4, 2);
+    for key in 0..16 {
+        cluster.put(0, key, None);
+    }
+    stage_shards(&mut cluster, 0, 4).expect("all nodes run four shards");
+    cluster.world.crash(3, None);
+    cluster.wait(8_000);
+    commit_staged(&mut cluster, 0);
+    cluster.wait(1_000);
+    cluster.ring_request(0, RingRequest::Abort).expect("data is still moving");
+    cluster.world.start(3);
+    cluster.wait_until_settled();
+    assert_eq!(cluster.config().ring.shards().get(), 2);
+
+    cluster.wait(2_000);
+    stage_shards(&mut cluster, 0, 4).expect("all nodes run four shards");
+    cluster.world.kill_permanently(3);
+    cluster.wait(8_000);
+    commit_staged(&mut cluster, 0);
+    cluster.stage(0, &[(NodeChange::Remove, 3)]);
+    commit_staged(&mut cluster, 0);
+    cluster.wait(1_000);
+    cluster.wait_until_settled();
+    let config = cluster.config();
+    assert_eq!(
+        (config.ring.node_count(), config.ring.shards().get(), config.dead.len()),
+        (3, 2, 4)
+    );
+    cluster.finish();
+}
+
+#[test]
+fn change_of_shards_needs_running_shards_and_finalized_upgrade() {
+    let mut cluster = sharded_cluster(2, 2, 1);
+    let message = rejection(stage_shards(&mut cluster, 0, 4));
+    assert!(message.contains("runs fewer than 4 shards; nothing was staged"), "{message}");
+    assert_eq!(cluster.plan_digest(0), None);
+
+    let mut cluster = TestCluster::with_options(Options { upgrades: true, ..options(2) });
+    let message = rejection(stage_shards(&mut cluster, 0, 2));
+    assert!(message.contains("needs cluster version 4"), "{message}");
+}
+
+/// Restarts a node, and returns whether its next write has a dot with the uuid of its data directory.
+fn uses_stored_uuid_after_restart(cluster: &mut TestCluster, key: u32) -> bool {
+    let process = cluster.owner(key, 0);
+    cluster.world.crash(process, None);
+    cluster.world.start(process);
+    cluster.wait(8_000);
+    cluster.world.events = Some(Vec::new());
+    assert_eq!(cluster.put(process, key, None).1.code(), None);
+    let uuid = cluster.config().voter_data_dir_id(cluster.world.processes[process].id);
+    cluster.has_reported(
+        process,
+        |event| matches!(event, Event::DotAllocated { dot, .. } if Some(dot.actor.uuid) == uuid),
+    )
+}
+
+#[test]
+fn siblings_are_no_witnesses_of_a_data_directory() {
+    let mut cluster = sharded_cluster(3, 2, 2);
+    let key = upper_key(&cluster);
+    assert!(uses_stored_uuid_after_restart(&mut cluster, key));
+    cluster.world.crash(cluster.owner(key, 1), None);
+    assert!(!uses_stored_uuid_after_restart(&mut cluster, key));
+}
+
+#[test]
+fn half_of_a_node_completes_no_majority_for_a_data_directory() {
+    let mut cluster = sharded_cluster(2, 2, 2);
+    cluster.world.stop_shard(3);
+    cluster.world.crash(0, None);
+    cluster.world.start(0);
+    let is_trusted = |cluster: &mut TestCluster| {
+        cluster.wait(5_000);
+        let node = cluster.world.processes[0].machine.as_ref().expect("it runs");
+        node.state_view().is_data_directory_trusted()
+    };
+    assert!(!is_trusted(&mut cluster), "three of four members are only one whole node");
+    cluster.world.start(3);
+    assert!(is_trusted(&mut cluster));
+}
+
+#[test]
+fn shards_that_have_left_the_ring_are_not_needed_as_witnesses() {
+    let mut cluster = sharded_cluster(3, 2, 2);
+    change_shards(&mut cluster, 1);
+    let restarted = cluster.owner(0, 0);
+    for node in (0..3).filter(|node| *node != restarted) {
+        cluster.world.stop_shard(3 + node);
+    }
+    assert!(uses_stored_uuid_after_restart(&mut cluster, 0));
+}
+
+#[test]
+fn rollback_of_whole_node_is_noticed_by_each_shard() {
+    let mut cluster = sharded_cluster(3, 2, 2);
+    let shards = cluster.world.options.shards_of(0);
+    let backups: Vec<_> =
+        shards.clone().map(|it| cluster.world.processes[it].disk.snapshot()).collect();
+    for key in 0..16 {
+        cluster.put(0, key, None);
+    }
+    cluster.wait(5_000);
+    for (shard, backup) in shards.clone().zip(backups) {
+        cluster.world.replace_directory(shard, None, backup);
+    }
+    cluster.world.start(0);
+    cluster.wait(2_000);
+    for shard in shards {
+        assert!(
+            cluster.has_reported(shard, |event| matches!(event, Event::DirectoryFenced { .. }))
+        );
+    }
+}
+
+#[test]
+fn node_that_runs_more_shards_than_the_others_has_one_clock() {
+    let mut cluster = sharded_cluster(3, 4, 1);
+    for shard in (3..12).filter(|shard| shard % 3 != 0) {
+        cluster.world.stop_shard(shard);
+    }
+    for shard in cluster.world.options.shards_of(0) {
+        cluster.world.processes[shard].clock.set_offset(3_600_000);
+    }
+    // Starting a node starts all its shards, and makes it forget the clocks of the others.
+    cluster.world.crash(1, None);
+    cluster.world.start(1);
+    for shard in cluster.world.options.shards_of(1).skip(1) {
+        cluster.world.stop_shard(shard);
+    }
+    cluster.wait(8_000);
+    let process = &cluster.world.processes[1];
+    let now = process.clock.moment(cluster.world.now);
+    let time = process.machine.as_ref().and_then(|node| node.state_view().cluster_time_ms(now));
+    assert!(time.is_some_and(|ms| ms.abs_diff(now.wall_ms) < 1_000), "{time:?} at {now:?}");
+}
+
+#[test]
+fn same_shard_of_every_node_notices_a_failure_before_gossip() {
+    let mut cluster = sharded_cluster(4, 4, 4);
+    cluster.world.crash(3, None);
+    cluster.wait(2_300);
+    for process in (0..16).filter(|process| process % 4 != 3) {
+        let peer = cluster.world.processes[process / 4 * 4 + 3].id;
+        let is_noticed = |event: &Event| *event == Event::PeerUnreachable { node: peer };
+        assert!(cluster.has_reported(process, is_noticed), "process {process}");
+    }
+}

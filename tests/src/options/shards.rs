@@ -1,0 +1,118 @@
+//! Draws how many shards the nodes of a run have.
+
+use quorate_ring::ShardCount;
+
+use super::{MS, Options};
+use crate::world::rng::Rng;
+
+/// The random stream that selects the seeds with shards. It selects none of the seeds that reproduced a bug
+/// or detected a mutant before nodes had shards.
+const SELECTION_STREAM: u64 = 0x3498_29e1;
+
+/// The shards of a run. By default, each node has one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ShardOptions {
+    /// The number of shards that each node runs. Those beyond the ring's number wait outside the ring.
+    pub running: ShardCount,
+    /// The number of shards of the initial ring.
+    pub initial: ShardCount,
+    /// Whether most requests for a key go to that key's shard of the node that the client has chosen.
+    pub routes_by_key: bool,
+}
+
+impl Default for ShardOptions {
+    fn default() -> Self {
+        Self { running: ShardCount::ONE, initial: ShardCount::ONE, routes_by_key: false }
+    }
+}
+
+impl Options {
+    /// Gives the nodes of a quarter of the seeds two or four shards. These runs have few nodes, because each
+    /// shard costs as much to simulate as a node.
+    pub(super) fn with_random_shards(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, SELECTION_STREAM);
+        if !rng.chance(250_000) {
+            return self;
+        }
+        let running = if self.sites.is_on() { 2 } else { *rng.pick(&[2, 2, 4]) };
+        if !self.sites.is_on() {
+            // Three nodes have no fallback, but only with an odd number can siblings complete a majority.
+            let needs_four = self.classes.stranded_retries || self.sloppy && rng.chance(800_000);
+            self.nodes = self.nodes.min(if needs_four { 4 } else { 3 });
+            self.spare = self.spare.min(3_usize.saturating_sub(self.nodes).max(1));
+            // The number of shards changes only with the ring, which ordinary runs change too seldom.
+            let is_intact =
+                self.dir_faults == super::DirFaults::NONE && !self.classes.corrupts_records();
+            if is_intact && self.strong.corruption == 0 && rng.chance(500_000) {
+                self.ring_interval.get_or_insert(self.duration / 20 + 300 * MS);
+            }
+        }
+        // Shards need the newest cluster version.
+        self.upgrades = false;
+        let initial =
+            if self.ring_interval.is_some() { *rng.pick(&[1, 2, running]) } else { running };
+        let mut options = self.with_shards(running, initial);
+        options.shards.routes_by_key = true;
+        options
+    }
+
+    /// Makes each node run `running` shards, of which the first ring has `initial`. Set the numbers of nodes
+    /// and their sites first.
+    ///
+    /// # Panics
+    ///
+    /// If a number is not a valid number of shards.
+    #[must_use]
+    pub fn with_shards(mut self, running: u8, initial: u8) -> Self {
+        self.sites.node_sites = self.sites.node_sites.repeat(running.into());
+        let [running, initial] =
+            [running, initial].map(|count| ShardCount::new(count).expect("a power of two"));
+        self.shards = ShardOptions { running, initial, routes_by_key: false };
+        self
+    }
+
+    /// True if the nodes run several shards.
+    #[must_use]
+    pub fn has_shards(&self) -> bool {
+        self.shards.running > ShardCount::ONE
+    }
+
+    /// Returns the number of nodes, including the spare ones.
+    #[must_use]
+    pub const fn node_count(&self) -> usize {
+        self.nodes + self.spare
+    }
+
+    /// Returns the number of processes: one for each shard of each node. The first shards of all nodes come
+    /// first, so the index of a node is also that of its first shard.
+    #[must_use]
+    pub const fn process_count(&self) -> usize {
+        self.node_count() * self.shards.running.get() as usize
+    }
+
+    /// Returns the index of the node that a process is a shard of.
+    #[must_use]
+    pub const fn node_of(&self, process: usize) -> usize {
+        process % self.node_count()
+    }
+
+    /// Returns a process and its siblings, in the order of their shards.
+    pub fn shards_of(&self, process: usize) -> impl Iterator<Item = usize> + Clone + use<> {
+        (self.node_of(process)..self.process_count()).step_by(self.node_count())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quarter_of_seeds_have_two_or_four_shards() {
+        let count = |shards| {
+            let runs = (0..2_000).map(Options::from_seed);
+            runs.filter(|run| run.shards.running.get() == shards).count()
+        };
+        assert!((450..550).contains(&(count(2) + count(4))));
+        assert!(count(4) > 100);
+    }
+}
