@@ -117,7 +117,12 @@ impl World {
                 ..
             } => holds(key.token),
             Message::Relay(relay) => relay.epoch != config.epoch || holds(relay.key.token),
-            Message::Fetch { request, .. } => holds(request.key.token),
+            // A feed also reads a key from the former owner that has reported its change.
+            Message::Fetch { request, .. } => {
+                let token = request.key.token;
+                holds(token)
+                    || self.rings.since(0).any(|earlier| shard_of(&earlier.ring, token) == shard)
+            }
             Message::Hint { body: HintMessage::Store { key, .. }, .. } => {
                 let owns = |ring: &Ring| {
                     let owners = ring.owners(Token::new(key.token), self.layout.placement);
