@@ -521,8 +521,8 @@ pub(crate) struct Sharding {
 }
 
 impl Sharding {
-    /// Divides `nodes` into the `wanted` number of shards. A sole node gets one, so that a member can tell from
-    /// the number of members that it is alone.
+    /// Divides `nodes` into the `wanted` number of shards. A sole node gets one, so that a member can tell
+    /// from the number of members that it is alone.
     pub(crate) fn new(
         nodes: &[Member],
         wanted: ShardCount,
