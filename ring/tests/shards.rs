@@ -147,7 +147,11 @@ proptest! {
     }
 
     #[test]
-    fn changing_number_of_shards_moves_data_mostly_within_machines(nodes in 2..8_usize, from in 0..3_u8, to in 0..3_u8) {
+    fn changing_number_of_shards_moves_data_mostly_within_machines(
+        nodes in 2..8_usize,
+        from in 0..3_u8,
+        to in 0..3_u8,
+    ) {
         let config = initial(nodes, 1 << from);
         let plan = plan(&config, &[Change::Shards(shards(1 << to))]).unwrap();
         let crossing = |owners: quorate_ring::RangeOwners| {

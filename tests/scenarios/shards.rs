@@ -221,6 +221,7 @@ fn rollback_of_whole_node_is_noticed_by_each_shard() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn node_that_runs_more_shards_than_the_others_has_one_clock() {
     let mut cluster = sharded_cluster(3, 4, 1);
     for shard in (3..12).filter(|shard| shard % 3 != 0) {
@@ -243,6 +244,7 @@ fn node_that_runs_more_shards_than_the_others_has_one_clock() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn same_shard_of_every_node_notices_a_failure_before_gossip() {
     let mut cluster = sharded_cluster(4, 4, 4);
     cluster.world.crash(3, None);
