@@ -62,6 +62,15 @@ fn faults_that_prevent_all_writes_become_rarer() {
     assert_no_violation(&summary);
 }
 
+/// Two members are rebuilt at once, and one of them stores two configurations before it adopts the first.
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn quarantine_ends_when_configurations_overtake_its_start() {
+    let mut summary = Summary::default();
+    summary.run(RunSpec::new(15_000_029), false);
+    assert_no_violation(&summary);
+}
+
 /// Property W12: shifting all wall clocks by the same amount changes no dot and no response. Skew between
 /// nodes is a separate fault class, and may change the timing of responses.
 ///

@@ -27,9 +27,9 @@ pub(crate) struct DirectoryTrustState {
     pub(super) registration: PeerRegistration,
     pub(super) quarantine: QuarantineProgress,
     pub(super) quarantine_count: QuarantineCounter,
-    /// The epoch of a cluster configuration that is being written to disk, if adopting it will raise all of
-    /// this node's GC epochs.
-    pub(super) pending_gc_raise: Option<RingEpoch>,
+    /// The cluster configurations that are being written to disk, and whose adoption will raise all of this
+    /// node's GC epochs. The value is true if the configuration also begins a quarantine.
+    pub(super) pending_suspensions: LiteMap<RingEpoch, bool>,
 }
 
 impl DirectoryTrustState {
@@ -38,7 +38,7 @@ impl DirectoryTrustState {
             registration: PeerRegistration::new(identity, IncarnationTable::default(), now),
             quarantine: QuarantineProgress::new(now),
             quarantine_count: QuarantineCounter::new(),
-            pending_gc_raise: None,
+            pending_suspensions: LiteMap::new(),
         }
     }
 

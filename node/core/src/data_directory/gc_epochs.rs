@@ -74,7 +74,7 @@ impl DirectoryTrustState {
         if own || (is_current && newly_suspends_member(&cx.cluster.config, after, None)) {
             let record = cx.replica.gc_epochs.prepare_raise_all_epochs(after.epoch);
             writes.push(Write::put_meta(META_GC_EPOCHS_KEY, record));
-            self.pending_gc_raise = Some(after.epoch);
+            self.pending_suspensions.insert(after.epoch, own);
         }
         if own {
             writes.extend(self.begin_quarantine(cx, QuarantineReason::BeforeRebuild));
@@ -85,21 +85,15 @@ impl DirectoryTrustState {
     /// Applies a stored configuration that declares a member's data lost; see
     /// [`writes_for_member_suspension`](Self::writes_for_member_suspension). Raises the GC epochs, and lets
     /// that member quarantine its records. Returns the key-space slots whose GC epoch rose.
-    pub(crate) fn apply_member_suspension(
-        &mut self,
-        cx: &mut Cx<'_>,
-        before: &ClusterConfig,
-        after: &ClusterConfig,
-    ) -> Vec<u8> {
-        if newly_suspends_member(before, after, Some(cx.cluster.me)) {
+    pub(crate) fn apply_member_suspension(&mut self, cx: &mut Cx<'_>, epoch: RingEpoch) -> Vec<u8> {
+        // Do not compare configurations again: the node may have adopted another since the write began.
+        let stored = self.pending_suspensions.remove(&epoch);
+        self.pending_suspensions.retain(|pending, _| epoch < *pending);
+        let Some(is_own) = stored else { return Vec::new() };
+        if is_own {
             self.quarantine.on_quarantine_start_stored();
         }
-        if newly_suspends_member(before, after, None)
-            && let Some(epoch) = self.pending_gc_raise.take()
-        {
-            return cx.replica.gc_epochs.commit_raise_all_epochs(epoch);
-        }
-        Vec::new()
+        cx.replica.gc_epochs.commit_raise_all_epochs(epoch)
     }
 }
 

@@ -54,7 +54,7 @@ impl Components {
         self.planner.on_config_adopted();
         // If the configuration declares a member's data lost, the GC epochs rise. Raise them first, so that
         // operations resend records under the new ones.
-        let raised = self.directory.apply_member_suspension(&mut shared.cx(), &before, config);
+        let raised = self.directory.apply_member_suspension(&mut shared.cx(), config.epoch);
         self.on_gc_epoch_raised(shared, raised);
         let operations = &mut self.operations;
         // The configuration may list another data directory for this node. Decide whether the node
