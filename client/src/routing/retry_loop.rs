@@ -29,10 +29,7 @@ use crate::{
     },
     routing::{connection_pool::Pool, lost_writes::Loss, routing_table::RoutingTarget},
 };
-use quorate_wire::{
-    ErrorBody, ErrorCode, Frame, Limit, QueryRequest, QuerySource, Request, Response, RingReply,
-    WatchedRead, WriteReply,
-};
+use quorate_wire::{ErrorBody, ErrorCode, Frame, Limit, Request, Response, RingReply, WriteReply};
 
 /// An operation fails after this many errors that may be specific to the node that returned them.
 const NODE_SPECIFIC_ERRORS_MAX: u32 = 3;
@@ -704,37 +701,9 @@ fn extra_hedge_delay(request: &Request) -> Duration {
 }
 
 fn route_for_request(request: &Request) -> RoutingTarget<'_> {
-    match request {
-        Request::Get(get) => RoutingTarget::Key(&get.bucket, &get.key),
-        Request::Put(write) | Request::Delete(write) | Request::Restore(write) => {
-            RoutingTarget::Key(&write.bucket, &write.key)
-        }
-        Request::WriteBatch(batch) => batch
-            .writes
-            .first()
-            .map_or(RoutingTarget::Any, |write| RoutingTarget::Key(&batch.bucket, &write.key)),
-        Request::Explain(explain) => RoutingTarget::Key(&explain.bucket, &explain.key),
-        Request::Query(query) => route_for_query(query),
-        Request::Wait(wait) => match &wait.watched {
-            WatchedRead::Key { get, .. } => RoutingTarget::Key(&get.bucket, &get.key),
-            WatchedRead::Items { query, .. } => route_for_query(query),
-        },
-        Request::Keys(_)
-        | Request::Feed(_)
-        | Request::Bucket(_)
-        | Request::Ring
-        | Request::Status
-        | Request::Maintenance(_)
-        | Request::Access(_)
-        | Request::RingChange(_) => RoutingTarget::Any,
-    }
-}
-
-fn route_for_query(query: &QueryRequest) -> RoutingTarget<'_> {
-    match &query.source {
-        QuerySource::Items(key) => RoutingTarget::Key(&query.bucket, key),
-        QuerySource::Index(_) => RoutingTarget::Any,
-    }
+    request
+        .routing_key()
+        .map_or(RoutingTarget::Any, |(bucket, key)| RoutingTarget::Key(bucket, key))
 }
 
 /// Returns the queue of a request. Long polls have their own, so that they cannot starve the others.

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use quorate_ring::Shard;
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
     SignatureScheme,
@@ -68,7 +69,9 @@ impl ServerVerifier {
         cluster: u128,
         expected_name: Option<&str>,
     ) -> Self {
-        Self { roots, provider, cluster, expected_name: expected_name.map(str::to_owned) }
+        // All shards of a node show the node's certificate.
+        let expected_name = expected_name.map(|name| Shard::split_member_name(name).0.to_owned());
+        Self { roots, provider, cluster, expected_name }
     }
 
     fn check_server_identity(&self, identity: Identity) -> Result<(), CertificateRejection> {

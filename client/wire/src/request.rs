@@ -10,8 +10,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    access::AccessRequest, bucket::BucketRequest, feed::FeedRequest,
-    maintenance::MaintenanceRequest, query::QueryRequest, ring::RingRequest,
+    access::AccessRequest,
+    bucket::BucketRequest,
+    feed::FeedRequest,
+    maintenance::MaintenanceRequest,
+    query::{QueryRequest, QuerySource},
+    ring::RingRequest,
 };
 
 /// A request; the variant determines the kind of the frame.
@@ -53,7 +57,42 @@ pub enum Request {
     Access(WithTimeout<AccessRequest>),
 }
 
+const fn collection_key(query: &QueryRequest) -> Option<&Bytes> {
+    match &query.source {
+        QuerySource::Items(key) => Some(key),
+        QuerySource::Index(_) => None,
+    }
+}
+
 impl Request {
+    /// Returns the bucket and the key whose replicas are best suited to serve this request. `None` if any node
+    /// is as good as another.
+    #[must_use]
+    pub fn routing_key(&self) -> Option<(&str, &[u8])> {
+        let (bucket, key) = match self {
+            Self::Get(get) => (&get.bucket, &get.key),
+            Self::Put(write) | Self::Delete(write) | Self::Restore(write) => {
+                (&write.bucket, &write.key)
+            }
+            Self::WriteBatch(batch) => (&batch.bucket, &batch.writes.first()?.key),
+            Self::Explain(explain) => (&explain.bucket, &explain.key),
+            Self::Query(query) => (&query.bucket, collection_key(query)?),
+            Self::Wait(wait) => match &wait.watched {
+                WatchedRead::Key { get, .. } => (&get.bucket, &get.key),
+                WatchedRead::Items { query, .. } => (&query.bucket, collection_key(query)?),
+            },
+            Self::Keys(_)
+            | Self::Feed(_)
+            | Self::Bucket(_)
+            | Self::Ring
+            | Self::Status
+            | Self::Maintenance(_)
+            | Self::Access(_)
+            | Self::RingChange(_) => return None,
+        };
+        Some((bucket, key))
+    }
+
     /// True for an administrative request that changes nothing.
     #[must_use]
     pub const fn is_report(&self) -> bool {

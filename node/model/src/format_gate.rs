@@ -47,6 +47,12 @@ impl FormatGate {
         Self { min_version, feature }
     }
 
+    /// The first version that has this format.
+    #[must_use]
+    pub const fn min_version(self) -> ClusterVersion {
+        self.min_version
+    }
+
     /// True if a cluster at `version` may use this format.
     #[must_use]
     pub fn is_enabled_at_version(self, version: ClusterVersion) -> bool {

@@ -8,4 +8,5 @@ mod open_node;
 mod open_store;
 mod reload_credentials;
 pub(crate) mod run;
+mod run_shard;
 mod split_brain_recovery;

@@ -11,6 +11,7 @@ mod engine;
 pub(crate) mod error;
 pub(crate) mod files;
 mod redis;
+mod shards;
 mod units;
 
 use std::{
@@ -33,6 +34,7 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     engine::EngineSetting,
     redis::{MultiKeyTransactionPolicy, PipelineOrdering},
+    shards::shard_directory,
     units::{DurationSetting, SizeSetting},
 };
 
@@ -41,9 +43,6 @@ pub(crate) const REDIS_DATABASES: u32 = 16;
 
 /// The highest allowed value of the setting `threads`.
 const THREADS_MAX: usize = 256;
-/// The upper limit of the default thread count. Further threads would mostly wait for the lock on the
-/// node's state machine.
-const DEFAULT_THREADS_MAX: usize = 8;
 
 /// One node's configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -147,9 +146,13 @@ pub struct NodeConfig {
     #[serde(default = "default_feed_space")]
     pub feed_space: SizeSetting,
     /// The number of threads that serve requests, 1 to 256. The default is one less than the number of
-    /// cores, which leaves one to the store, and at most 8.
+    /// cores, which leaves one to the store, and at most 8 per shard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub threads: Option<usize>,
+    /// The number of shards that the process runs: 1, 2, 4, 8 or 16. They divide `memory`, `threads`,
+    /// `hint_space`, `feed_space` and `scrub_per_second` among themselves.
+    #[serde(default = "default_shards", skip_serializing_if = "is_default_shards")]
+    pub shards: u8,
     /// Certificates and keys.
     pub tls: NodeTlsFiles,
     /// The settings with which the cluster was bootstrapped. A joining node gets them from a member.
@@ -191,6 +194,15 @@ pub struct NodeConfig {
 /// The default is twice the store's own reserve, which leaves space for deletes and repairs.
 const fn default_disk_free_min() -> SizeSetting {
     SizeSetting(1 << 30)
+}
+
+const fn default_shards() -> u8 {
+    1
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+const fn is_default_shards(shards: &u8) -> bool {
+    *shards == default_shards()
 }
 
 const fn default_table_size() -> SizeSetting {
@@ -391,13 +403,6 @@ impl NodeConfig {
         Ok(config)
     }
 
-    /// Returns the number of threads that serve requests.
-    pub(crate) fn thread_count(&self) -> usize {
-        // `available_parallelism` respects the process's CPU affinity and the quota of its cgroup.
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        self.threads.unwrap_or_else(|| (cores - 1).clamp(1, DEFAULT_THREADS_MAX))
-    }
-
     fn check_sstable_size(&self, problems: &mut Vec<String>) {
         let size = self.table_size.0;
         if !(default_table_size().0..=1 << 30).contains(&size) {
@@ -524,6 +529,7 @@ impl NodeConfig {
         self.check_redis(&mut problems);
         self.check_simulated_network_is_local(&mut problems);
         self.check_threads(&mut problems);
+        self.check_shards(&mut problems);
         self.check_sstable_size(&mut problems);
         self.check_members(&mut problems);
         if problems.is_empty() { Ok(()) } else { Err(ValidationErrors(problems)) }

@@ -1,6 +1,8 @@
 //! Drives the node: passes it every input, and carries out its outputs.
 //!
-//! The node is behind one lock, which is the only serial part of the server. A task that has read bytes from
+//! A `Host` drives one shard; `siblings` connects the shards of a process.
+//!
+//! The node is behind one lock, which is the only serial part of a shard. A task that has read bytes from
 //! a connection decodes their frames, takes the lock, and passes them all to the node. It releases the lock
 //! before it encodes the node's responses and messages into the send queues of QUIC streams. The messages of
 //! two threads may therefore be reordered, which the protocols tolerate.
@@ -25,6 +27,7 @@ mod permission_recheck;
 mod redis_broadcast;
 mod request_inbox;
 pub(crate) mod service_status;
+pub(crate) mod siblings;
 pub(crate) mod split_brain;
 mod store_pauses;
 pub(super) mod submit_request;
@@ -46,7 +49,7 @@ use quorate_client::tls::{Alpn, CertificateExpiry, Credentials, TlsError};
 use quorate_core::node::Node;
 use quorate_gossip::Instant;
 use quorate_model::storage::{Command, CompactionProgress, Completion};
-use quorate_ring::{ClusterConfig, Member, NodeId, Phase};
+use quorate_ring::{ClusterConfig, Member, NodeId, Phase, Shard};
 use quorate_runtime::{
     cluster::authorization::AccessTable,
     effect::{
@@ -104,7 +107,8 @@ pub(super) struct Host {
     inbox: request_inbox::Inbox,
     next_request_id: AtomicU64,
     /// Notified when a node that was able to serve clients may have become unable to.
-    pub(super) service_changed: Notify,
+    pub(super) service_changed: Arc<Notify>,
+    siblings: siblings::Siblings,
     /// A copy of the node's access table that can be read without the lock.
     access: ArcSwap<AccessTable>,
     /// A copy of the configuration epoch that can be read without the lock.
@@ -129,6 +133,7 @@ pub(super) struct Host {
     pub(super) clients: ConnectedClients,
     pub(super) connections: Arc<ConnectionRegistry>,
     pub(super) cluster: u128,
+    /// The name of this member, such as `db1` or `db1/3`.
     pub(super) name: String,
     pub(super) site: String,
     disk: DiskMonitor,
@@ -136,7 +141,7 @@ pub(super) struct Host {
     broadcast_handler: redis_broadcast::BroadcastHandler,
     op_ids: op_ids::WriterIdPool,
     pub(super) process: split_brain::ProcessIdentity,
-    /// Cancelled when the node has to stop, for example because its store failed.
+    /// Cancelled when the node has to stop, for example because the store of one of its shards failed.
     pub(super) failed: CancellationToken,
 }
 
@@ -197,6 +202,8 @@ pub(super) struct HostDependencies {
     pub(super) name: String,
     pub(super) site: String,
     pub(super) disk: DiskMonitor,
+    pub(super) failed: CancellationToken,
+    pub(super) service_changed: Arc<Notify>,
 }
 
 /// The credentials and hello with which this node opens links (outgoing connections) to peers.
@@ -257,7 +264,11 @@ impl Host {
             epoch: AtomicU64::default(),
             inbox: request_inbox::Inbox::default(),
             next_request_id: AtomicU64::new(1),
-            service_changed: Notify::new(),
+            service_changed: parts.service_changed,
+            siblings: siblings::Siblings::new(
+                &parts.name,
+                parts.node.state_view().ring_for_reads(),
+            ),
             tokens: ArcSwap::from_pointee(parts.tokens),
             revoked_tokens: ArcSwap::default(),
             access_changed: watch::Sender::default(),
@@ -302,7 +313,7 @@ impl Host {
             disk: parts.disk,
             dialler: parts.dialler,
             broadcast_handler: redis_broadcast::BroadcastHandler::new(),
-            failed: CancellationToken::new(),
+            failed: parts.failed,
         };
         host.apply_inputs_and_send_outputs(|_, _| ());
         host
@@ -323,10 +334,14 @@ impl Host {
         let result = apply(&mut inner, now);
         self.refresh_access_table(&mut inner, now);
         let epoch = inner.node.state_view().config().epoch.get();
-        self.epoch.store(epoch, Ordering::Release);
+        if self.epoch.load(Ordering::Relaxed) != epoch {
+            self.epoch.store(epoch, Ordering::Release);
+            self.siblings.publish_ring(inner.node.state_view().ring_for_reads());
+        }
         self.process_node_outputs(&mut inner);
         let is_ready = inner.node.state_view().is_ready();
         if mem::replace(&mut inner.was_ready, is_ready) != is_ready {
+            self.siblings.publish_readiness(is_ready);
             self.service_changed.notify_one();
         }
         let has_commands = inner.store.has_queued_writes() || inner.reads_in_flight > 0;
@@ -415,7 +430,7 @@ impl Host {
         request: Request,
         from: &Principal,
     ) -> Result<Response, oneshot::error::RecvError> {
-        let expected = self.buffers.response_sizes.estimate(&request);
+        let expected = self.shard_for_request(&request).buffers.response_sizes.estimate(&request);
         if is_data_read(&request) {
             let submit = |request| self.submit_request(request, from);
             return self
@@ -648,11 +663,12 @@ impl Host {
         }
     }
 
-    /// The addresses of the other members. `None` if the list is empty, but possibly out of date.
+    /// The addresses of the other nodes. `None` if the list is empty, but possibly out of date.
     pub(super) fn peer_addresses(&self) -> Option<Vec<String>> {
         let inner = self.lock_state();
         let view = inner.node.state_view();
-        let others = view.members().into_iter().filter(|member| member.name != self.name);
+        let nodes = view.members().into_iter().filter(|member| member.shard == Shard::FIRST);
+        let others = nodes.filter(|node| node.name != self.node_name());
         let others: Vec<_> = others.map(|member| member.address).collect();
         (!others.is_empty() || view.is_ready() && !view.is_rebuilding()).then_some(others)
     }

@@ -80,22 +80,25 @@ const DASHBOARD_CSP: &str = "default-src 'none'; script-src 'self'; style-src 's
 /// gets an isolated origin, and can neither run scripts nor fetch resources.
 const STORED_VALUE_CSP: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
 
-/// Accepts connections until the node stops.
+/// Accepts connections until the node stops. `shards` has a front end for each shard, in order.
 pub(super) async fn serve(
-    web: HttpFrontend,
+    shards: Vec<HttpFrontend>,
     listener: TcpListener,
     tls: watch::Receiver<FrontendTls>,
 ) {
-    web.host.advertise_address(ClientProtocol::Http, web.settings.address.advertised());
-    let web = Arc::new(web);
-    server::serve(web.clone(), router(web), listener, tls).await;
+    let first = &shards[0];
+    first.host.advertise_address(ClientProtocol::Http, first.settings.address.advertised());
+    let rendering = SharedRendering::new();
+    let shards = shards.into_iter().map(Arc::new);
+    server::serve(shards.map(|web| (web.clone(), router(web, rendering.clone()))), listener, tls)
+        .await;
 }
 
-fn router(web: Arc<HttpFrontend>) -> Router {
+fn router(web: Arc<HttpFrontend>, rendering: SharedRendering) -> Router {
     let open = Router::new()
         .route("/health/live", get(|| async { "live\n" }))
         .route("/health/quorum", get(health_quorum))
-        .route("/metrics", get(get_metrics).with_state((web.host.clone(), SharedRendering::new())))
+        .route("/metrics", get(get_metrics).with_state((web.host.clone(), rendering)))
         .route("/openapi.json", get(openapi::serve_document))
         .route_layer(middleware::map_request(reject_unused_input::reject_params))
         .route("/health/ready", get(health_ready))
@@ -194,7 +197,7 @@ fn not_ready_response(
     web: &HttpFrontend,
     tolerated: Option<ConditionKind>,
 ) -> Option<(StatusCode, String)> {
-    let text = if web.host.is_ready() {
+    let text = if web.host.serving_shards().all(|shard| shard.is_ready()) {
         let condition = web.host.critical_condition();
         let kind = condition.filter(|found| Some(found.kind) != tolerated)?.kind;
         format!("not ready: {}\n", kind.summary())
@@ -216,7 +219,8 @@ async fn health_ready(
         reject_unused_input::reject_params(request).await?;
     }
     let tolerated = (!must_be_admitted).then_some(ConditionKind::NotAdmitted);
-    let (status, text) = match (web.host.is_rebuilding(), must_be_admitted) {
+    let is_rebuilding = web.host.serving_shards().any(|shard| shard.is_rebuilding());
+    let (status, text) = match (is_rebuilding, must_be_admitted) {
         (false, _) => (StatusCode::OK, "ready\n"),
         (true, false) => (StatusCode::OK, "ready, rebuilding\n"),
         (true, true) => (StatusCode::SERVICE_UNAVAILABLE, "not ready: rebuilding\n"),

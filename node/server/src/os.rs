@@ -6,3 +6,4 @@ pub(crate) mod pacer;
 pub(crate) mod postponable_timer;
 pub(crate) mod process_stats;
 pub(crate) mod random;
+pub(crate) mod shard_threads;

@@ -21,7 +21,7 @@
 //! | `per_user_lru` | the cache of scripts or cursors, in which no user displaces the others |
 //! | `blocking_pops`, `blocking_pop_waiters` | blocking pops, and the wait queues of their clients |
 //! | `key_queues` | runs one queue for each key in use, and sends its requests to the node |
-//! | `shared_state` | the limits that all connections share |
+//! | `shared_state` | the state and the limits that the connections of a shard share |
 //! | `keyspace_commands` | commands about several keys, or all |
 //! | `hash_and_set_scans` | commands that read a range of a hash or set, in a sorted bucket |
 //! | `scan_cursors` | the cursors of scans of such hashes and sets |
@@ -81,24 +81,27 @@ pub(super) use self::shared_state::{RedisFrontend, RedisSettings};
 use crate::{
     access::{ConnectionHandle, PortKind, plaintext_policy::TransportSecurity},
     net::listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_BYTE},
-    observe::audit,
 };
 
-/// Accepts connections until the node stops.
-pub(super) async fn serve(frontend: Arc<RedisFrontend>, listener: TcpListener) {
-    broadcast_receiver::start_receiving(&frontend);
-    let watch = frontend.readiness.clone().watch_node_state();
-    frontend.tasks.spawn(frontend.stop.clone().run_until_cancelled_owned(watch));
+/// Accepts connections until the node stops. `shards` has a front end for each shard, in order.
+pub(super) async fn serve(shards: Vec<Arc<RedisFrontend>>, listener: TcpListener) {
+    let first = &shards[0];
+    broadcast_receiver::start_receiving(first);
+    let watch = first.readiness.clone().watch_node_state();
+    first.tasks.spawn(first.stop.clone().run_until_cancelled_owned(watch));
     let mut listener = Some(listener);
-    while let Some((stream, address)) =
-        frontend.readiness.accept_unless_drained(&mut listener).await
-    {
-        let handle = frontend.host.connections.register_connection(PortKind::Redis, address);
-        frontend.stats.count_connection();
-        let shared = frontend.clone();
-        frontend.tasks.spawn(audit::with_remote_address(address, async move {
-            Box::pin(negotiate_tls(&shared, stream, &handle)).await;
-        }));
+    loop {
+        let frontend = shards[first.host.shard_for_connection(PortKind::Redis)].clone();
+        let host = frontend.host.clone();
+        let next = first.readiness.accept_unless_drained(&mut listener, &host.connections);
+        let Some(accepted) = next.await else {
+            return;
+        };
+        let handle = host.connections.register_connection(PortKind::Redis, accepted.1);
+        first.stats.count_connection();
+        host.spawn_connection(&first.tasks, accepted, |stream| async move {
+            Box::pin(negotiate_tls(&frontend, stream, &handle)).await;
+        });
     }
 }
 

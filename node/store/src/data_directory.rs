@@ -61,6 +61,8 @@ const DATA_DIR_FILE_PREFIXES: &[&str] = &[
     "founding.",
     "second-cluster.",
     "refused-clone",
+    "shard-",
+    "wrong-members",
 ];
 
 /// Why a data directory cannot be used. Nothing in it was changed.

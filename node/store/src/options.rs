@@ -53,6 +53,8 @@ pub struct DiskOptions {
     pub engine: Option<EngineKind>,
     /// The engine of a new directory if `engine` is `None`. The default is fjall.
     pub default_engine: EngineKind,
+    /// The number of stores in this process. RocksDB's stores share their background threads.
+    pub stores_in_process: u8,
     /// The size of the block cache. The default is 48 MiB.
     pub cache_bytes: u64,
     /// The size at which fjall writes a memtable to disk; RocksDB's are up to half as large again. The
@@ -82,6 +84,7 @@ impl Default for DiskOptions {
         Self {
             engine: None,
             default_engine: EngineKind::Fjall,
+            stores_in_process: 1,
             cache_bytes: 48 * MIB,
             memtable_bytes_max: 16 * MIB,
             table_bytes: 32 * MIB,

@@ -78,6 +78,32 @@ impl DevCluster {
         Self::with_options(nodes, &["--engine", engine])
     }
 
+    /// Starts three nodes with up to four `shards` each, and waits until they have settled.
+    pub fn with_shards(shards: u8) -> Self {
+        // `quorate dev` has no option for shards, so this reuses only its files.
+        let mut dev = Self::start();
+        dev.ok(&["dev", "stop"]);
+        let spaced = dev.ports.with_room_for_shards();
+        for file in ["client.toml", "node1/node.toml", "node2/node.toml", "node3/node.toml"] {
+            let mut text = fs::read_to_string(dev.path(file)).unwrap();
+            for number in [3, 2] {
+                text = text.replace(&dev.address(number), &spaced.quic(number).to_string());
+            }
+            fs::write(dev.path(file), text).unwrap();
+        }
+        dev.ports = spaced;
+        for number in 1..=3 {
+            fs::remove_dir_all(dev.path(&format!("node{number}/data"))).unwrap();
+            fs::remove_file(dev.path(&format!("node{number}/node.joined"))).unwrap();
+            dev.set_shards(number, shards);
+        }
+        let mut up = dev.dev_command(&["--detach"]);
+        let output = up.stdin(dev.watchdog.as_ref().unwrap().keep_alive_stdin()).output().unwrap();
+        assert!(output.status.success(), "the cluster starts: {output:?}");
+        dev.wait_until_settled();
+        dev
+    }
+
     fn with_options(nodes: u16, options: &[&str]) -> Self {
         let dev = Self::unstarted();
         let mut up = dev.dev_command(&["--detach", "--nodes", &nodes.to_string()]);
@@ -125,10 +151,20 @@ impl DevCluster {
 
     /// Changes or removes a text setting at the top level of a node's `node.toml`.
     pub fn set_config(&self, number: u16, key: &str, value: Option<&str>) {
+        self.set_config_to_toml(number, key, value.map(|text| format!("{text:?}")));
+    }
+
+    /// Changes the setting `shards` of a node, and gives it the memory for them.
+    pub fn set_shards(&self, number: u16, shards: u8) {
+        self.set_config(number, "memory", Some(&format!("{}MiB", 512 * u32::from(shards))));
+        self.set_config_to_toml(number, "shards", Some(shards.to_string()));
+    }
+
+    fn set_config_to_toml(&self, number: u16, key: &str, value: Option<String>) {
         let path = self.path(&format!("node{number}/node.toml"));
         let old = fs::read_to_string(&path).unwrap();
         let start = format!("{key} = ");
-        let mut new = value.map_or_else(String::new, |value| format!("{start}{value:?}\n"));
+        let mut new = value.map_or_else(String::new, |value| format!("{start}{value}\n"));
         new.extend(old.split_inclusive('\n').filter(|line| !line.starts_with(&start)));
         fs::write(path, new).unwrap();
     }

@@ -25,6 +25,8 @@ const REDIS_PORT_OFFSET: u16 = 1_000;
 #[derive(Clone, Debug)]
 pub struct Ports {
     base: u16,
+    /// The distance between the QUIC ports of consecutive nodes.
+    stride: u16,
     /// Holds the last UDP port of the block, which marks the block as taken.
     _reservation: Arc<UdpSocket>,
 }
@@ -44,6 +46,7 @@ impl Ports {
     fn try_reserve(base: u16) -> Option<Self> {
         let ports = Self {
             base,
+            stride: 1,
             _reservation: UdpSocket::bind(loopback(base + PORTS_PER_BLOCK - 1)).ok()?.into(),
         };
         // Other programs and nodes left by killed tests may use ports without a reservation. Probe by
@@ -58,19 +61,30 @@ impl Ports {
 
     /// Returns the QUIC address of a node.
     pub fn quic(&self, number: u16) -> SocketAddr {
-        assert!((1..=NODES_MAX).contains(&number), "no port for n{number}");
-        loopback(self.base + number - 1)
+        assert!(number * self.stride < PORTS_PER_BLOCK, "no QUIC port for n{number}");
+        loopback(self.base + index(number) * self.stride)
+    }
+
+    /// Returns the same block, with four consecutive QUIC ports for each of up to four nodes.
+    #[must_use]
+    pub fn with_room_for_shards(&self) -> Self {
+        Self { stride: 4, ..self.clone() }
     }
 
     /// Returns the HTTP address of a node.
     pub fn http(&self, number: u16) -> SocketAddr {
-        loopback(self.quic(number).port() + NODES_MAX)
+        loopback(self.base + index(number) + NODES_MAX)
     }
 
     /// Returns the address on which a node of `quorate dev` serves Redis clients.
     pub fn redis(&self, number: u16) -> SocketAddr {
-        loopback(self.quic(number).port() - REDIS_PORT_OFFSET)
+        loopback(self.base + index(number) - REDIS_PORT_OFFSET)
     }
+}
+
+fn index(number: u16) -> u16 {
+    assert!((1..=NODES_MAX).contains(&number), "no port for n{number}");
+    number - 1
 }
 
 fn loopback(port: u16) -> SocketAddr {

@@ -11,7 +11,7 @@ use quorate_model::storage::{
 };
 use quorate_ring::{
     ClusterConfig, ClusterVersion, ConfigVoter, Member, NodeId, NodeUuid, Partition, Phase,
-    Placement,
+    Placement, Ring,
 };
 use quorate_runtime::{
     cluster::{
@@ -51,6 +51,12 @@ impl<'a> StateView<'a> {
     #[must_use]
     pub const fn config(self) -> &'a Arc<ClusterConfig> {
         &self.shared.cluster.config
+    }
+
+    /// The ring that serves reads. During a ring change, it may be older than that of the configuration.
+    #[must_use]
+    pub const fn ring_for_reads(self) -> &'a Arc<Ring> {
+        &self.shared.cluster.ring
     }
 
     /// The current grants and revocations.
@@ -364,12 +370,6 @@ impl<'a> StateView<'a> {
             lags,
             self.shared.clock.majority_confirmed_time_ms(self.shared.cluster.now),
         )
-    }
-
-    /// Returns the number of members in the ring that serves reads.
-    #[must_use]
-    pub fn ring_member_count(self) -> usize {
-        self.shared.cluster.ring.members().len()
     }
 
     /// Returns the number of corrupt records that were repaired since the start.

@@ -4,6 +4,7 @@ use std::fmt;
 
 use quinn::Connection;
 use quorate_client::tls::{Identity, Role as CertificateRole, TlsError};
+use quorate_ring::Shard;
 use quorate_runtime::message::{Principal, Role};
 use quorate_wire::CredentialId;
 use rustls::{pki_types::CertificateDer, server::ParsedCertificate};
@@ -64,6 +65,13 @@ impl User {
             auth_method,
             expires: Some(Identity::expiry(certificate)?),
         })
+    }
+
+    /// Returns the member as which this node's certificate acts, given the name that it `claims` in a
+    /// handshake. The certificate of `db1` is valid for `db1` and `db1/N`, and for nothing else.
+    pub(crate) fn member_name<'a>(&'a self, claims: &'a str) -> &'a str {
+        let node = &self.principal.name;
+        if Shard::split_member_name(claims).0 == node { claims } else { node }
     }
 }
 

@@ -5,6 +5,8 @@
 //!
 //! A node that was a member before (see `membership_file`) gets the ring from another member, and never
 //! bootstraps a second cluster.
+//!
+//! Only the first shard does all this. The further shards belong to the same cluster as the first.
 
 use bytes::Bytes;
 use quorate_core::node::{META_CONFIG_KEY, META_MEMBERS_KEY};
@@ -16,7 +18,10 @@ use quorate_store::{DiskEngine, Engine as _, OpenError, SyncMode};
 use super::membership_file::MembershipFile;
 use crate::{
     config::{MemberConfig, NodeConfig, error::ServeError},
-    host::initial_members::{describe_mismatch, is_current_member, ring_differences},
+    host::{
+        initial_members::{SHARDS_SETTING, describe_mismatch, is_current_member, ring_differences},
+        siblings::shards_in_either_ring,
+    },
     quic::join::Joiner,
     simulated_network::partition::PartitionSimulator,
 };
@@ -85,6 +90,37 @@ pub(super) fn check_data_dir_version(
         return Err(OpenError::NotFinalized { dir }.into());
     }
     Ok(())
+}
+
+/// Fails if the node runs fewer shards than its stored configuration has.
+pub(super) fn check_stored_shards(
+    config: &NodeConfig,
+    read_meta: impl Fn(&[u8]) -> Option<Bytes>,
+) -> Result<(), ServeError> {
+    let stored =
+        read_meta(META_CONFIG_KEY).and_then(|bytes| ClusterConfig::from_bytes(&bytes).ok());
+    stored.map_or(Ok(()), |stored| check_shards(config, &stored))
+}
+
+fn check_shards(config: &NodeConfig, cluster: &ClusterConfig) -> Result<(), ServeError> {
+    let (setting, needed) = (config.shards, shards_in_either_ring(cluster).get());
+    if setting < needed { Err(ServeError::TooFewShards { setting, needed }) } else { Ok(()) }
+}
+
+/// Determines the cluster of a further shard. If its store is empty, it adopts `join_response`.
+pub(super) fn discover_cluster_of_further_shard(
+    config: &NodeConfig,
+    engine: &mut DiskEngine,
+    join_response: JoinResponse,
+) -> Result<InitialClusterInfo, ServeError> {
+    let Some(initial_ring) = stored_ring(config, engine)? else {
+        return adopt_join_response(config, engine, join_response);
+    };
+    Ok(InitialClusterInfo {
+        initial_ring,
+        cluster_name: join_response.cluster_name,
+        is_stored: true,
+    })
 }
 
 /// Determines the cluster's name and initial ring. If they come from another member, they are persisted
@@ -227,6 +263,7 @@ pub(super) fn adopt_join_response(
     cluster_config.check_upgrade_finalized().map_err(|error| {
         ServeError::invalid_config(&format!("this node has not joined: {error}"))
     })?;
+    check_shards(config, &cluster_config)?;
     let bootstrap = InitialClusterInfo {
         initial_ring,
         cluster_name: join_response.cluster_name,
@@ -258,8 +295,9 @@ fn build_initial_ring(config: &NodeConfig, cluster: u128) -> Result<Ring, ServeE
         members.push(config.own_ring_member().map_err(|error| ServeError::invalid_config(&error))?);
     }
     let partitions = PartitionCount::new(config.cluster.partitions).expect("it is validated");
-    let ring = Ring::initial(
+    let ring = Ring::initial_with_shards(
         members,
+        config.shard_count(),
         partitions,
         ring_seed_from_cluster_id(cluster),
         config.cluster.replicas_max,
@@ -301,7 +339,8 @@ fn cluster_info_from_config(
             is_stored: has_formed,
         });
     };
-    let differences = ring_differences(&configured, &stored);
+    let mut differences = ring_differences(&configured, &stored);
+    differences.retain(|setting| !has_formed || setting != SHARDS_SETTING);
     if !differences.is_empty() {
         let mismatch = ServeError::RingMismatch { dir: config.data_dir.clone(), differences };
         if !has_formed {

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use quorate_core::node::{META_CONFIG_KEY, META_MEMBERS_KEY};
 use quorate_model::storage::data_dir_identity::{Identity, IdentityError, META_IDENTITY_KEY};
-use quorate_ring::{ClusterConfig, NodeId, Ring};
+use quorate_ring::{ClusterConfig, Member, NodeId, Ring};
 use quorate_runtime::cluster::pending_members::records_from_bytes;
 
 use super::bootstrap::META_INITIAL_RING_KEY;
@@ -17,7 +17,7 @@ use crate::config::{NodeConfig, error::ServeError};
 pub(super) fn check(
     config: &NodeConfig,
     cluster: u128,
-    me: NodeId,
+    me: &Member,
     get: impl Fn(&[u8]) -> Option<Bytes>,
 ) -> Result<(), ServeError> {
     let Some(Ok(identity)) = get(META_IDENTITY_KEY).map(|bytes| Identity::from_bytes(&bytes))
@@ -25,12 +25,12 @@ pub(super) fn check(
         return Ok(());
     };
     let dir = config.data_dir.clone();
-    match identity.check_owner(cluster, me) {
+    match identity.check_owner(cluster, me.id) {
         Ok(()) => Ok(()),
         Err(IdentityError::ForeignMember { found, .. }) => Err(ServeError::ForeignDataDir {
             dir,
             owner: member_name(found, get).unwrap_or_else(|| found.to_string()),
-            name: config.name.clone(),
+            name: me.name.clone(),
         }),
         Err(source) => Err(ServeError::Identity { dir, source }),
     }

@@ -1,12 +1,20 @@
-//! Builds a node from its configuration and its data directory.
+//! Builds the shards of a node from its configuration and its data directory.
 //!
 //! Locks and opens the data directory, determines the node's identity, and makes it durable before the
 //! node sends anything. A data directory of another cluster or member, or with other initial members, is
 //! rejected and left unchanged. If the store has lost data, this module logs that once, and
 //! `data_dir_identity::identity_for_startup` decides which identity the node gets.
 
-use std::{net::SocketAddr, path::Path, sync::Arc};
+use std::{
+    io,
+    net::SocketAddr,
+    panic::resume_unwind,
+    path::Path,
+    sync::Arc,
+    thread::{self, ScopedJoinHandle},
+};
 
+use bytes::Bytes;
 use quorate_client::{tls::Credentials, transport::EndpointKeys};
 use quorate_core::node::{META_MEMBERS_KEY, Node, Options, StoredClusterState};
 use quorate_model::{
@@ -19,15 +27,18 @@ use quorate_model::{
     },
     versions::ContextMacKey,
 };
-use quorate_ring::{Member, NodeId, NodeUuid, Ring, RingDecodeError};
-use quorate_runtime::effect::node_io::{HostStatus, MembersKnownAtStartup};
+use quorate_ring::{Member, NodeId, NodeUuid, Ring, RingDecodeError, Shard};
+use quorate_runtime::{
+    cluster::pending_members::{JoinResponse, MemberRecord, records_from_bytes, records_to_bytes},
+    effect::node_io::{HostStatus, MembersKnownAtStartup},
+};
 use quorate_store::{
     DiskEngine, DiskOptions, Durability, Engine, EngineKind, OpenReport, SyncMode,
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    bootstrap::{self, read_meta},
+    bootstrap::{self, InitialClusterInfo, read_meta},
     membership_file::MembershipFile,
     open_store, split_brain_recovery,
 };
@@ -40,7 +51,7 @@ use crate::{
     },
     host::split_brain::ProcessIdentity,
     memory::budget::{MemoryBudget, machine_or_cgroup_memory},
-    os::{clock::Clock, process_stats, random::random},
+    os::{clock::Clock, process_stats, random::random, shard_threads::spawn_for_shard},
     quic::join::Joiner,
     simulated_network::partition::PartitionSimulator,
 };
@@ -49,8 +60,10 @@ use crate::{
 /// this key.
 const CONTEXT_MAC_DERIVATION_LABEL: &str = "quorate 2026 context mac";
 
-/// A node that has not sent anything yet, and what the server needs to run it.
-pub(super) struct BootedNode {
+/// A shard that has not sent anything yet, and what the server needs to run it.
+pub(super) struct BootedShard {
+    /// See [`NodeConfig::for_shard`].
+    pub(super) config: NodeConfig,
     pub(super) node: Node,
     pub(super) engine: DiskEngine,
     pub(super) budget: MemoryBudget,
@@ -58,13 +71,12 @@ pub(super) struct BootedNode {
     pub(super) ring: Arc<Ring>,
     /// Asks other members to admit this node.
     pub(super) joiner: Joiner,
-    pub(super) me: NodeId,
-    pub(super) site: String,
     pub(super) process: ProcessIdentity,
     pub(super) endpoint_keys: EndpointKeys,
     pub(super) connection_limits: ConnectionLimits,
     pub(super) tokens: TokenVerifier,
-    pub(super) membership_file: MembershipFile,
+    /// Only the first shard keeps this file up to date.
+    pub(super) membership_file: Option<MembershipFile>,
 }
 
 /// Returns the engine of the data directory. A new directory gets RocksDB by default, if this binary has it.
@@ -78,118 +90,229 @@ fn choose_engine(config: &NodeConfig) -> Result<EngineKind, ServeError> {
     })
 }
 
-/// Builds the node from its configuration and data directory, without starting its network tasks.
+/// What the shards of a node have in common during its start.
+struct NodeStartup<'a> {
+    config: &'a NodeConfig,
+    clock: Clock,
+    stop: &'a CancellationToken,
+    node: Member,
+    credentials: Arc<Credentials>,
+    keys: KeyFile,
+    /// The memory and the number of open files of each shard.
+    budget: MemoryBudget,
+    files: usize,
+}
+
+/// A shard whose store is open.
+struct OpenedShard {
+    config: NodeConfig,
+    joiner: Joiner,
+    membership: MembershipFile,
+    budget: MemoryBudget,
+    engine: DiskEngine,
+    report: OpenReport,
+    /// A member's response, if the store had to be replaced.
+    join_response: Option<JoinResponse>,
+}
+
+/// Builds the node's shards from its configuration and data directory, without starting their network tasks.
 ///
-/// Calls `store_opened` as soon as the store is open. Until then, a panic indicates corrupt files, and the
-/// store catches it. Afterwards the store's threads are running, even while the node waits to join. For
+/// Calls `stores_opened` as soon as all stores are open. Until then, a panic indicates corrupt files, and the
+/// store catches it. Afterwards the stores' threads are running, even while the node waits to join. For
 /// `stop`, see [`open_store::open_or_replace_corrupt`].
 pub(super) fn boot(
     config: &NodeConfig,
     clock: Clock,
     stop: &CancellationToken,
-    store_opened: impl FnOnce(),
-) -> Result<BootedNode, ServeError> {
-    config.validate()?;
+    stores_opened: impl FnOnce(),
+) -> Result<Vec<BootedShard>, ServeError> {
     let budget = MemoryBudget::new(config.memory.map(|size| size.0), machine_or_cgroup_memory())
+        .and_then(|total| total.per_shard(config.shards))
         .map_err(|problem| ServeError::invalid_config(&problem))?;
-    let files = usize::try_from(process_stats::raise_open_file_limit()?).unwrap_or(usize::MAX);
-    let credentials = read_credentials(config)?;
-    let cluster = credentials.identity().cluster;
-    let KeyFile { secret, token_keys } = read_key_file(&config.tls.cluster_key)?;
-    let me = config.own_ring_member().map_err(|error| ServeError::invalid_config(&error))?;
-    let credentials = Arc::new(credentials);
-    let joiner = Joiner {
-        credentials: credentials.clone(),
-        me: me.clone(),
-        states_default_weight: config.weight == Some(1),
-        listen: config.listen.clone(),
-        seed_addresses: seed_addresses(config),
-        partition: PartitionSimulator::from_config(config),
-    };
-    let mut membership = MembershipFile::read(config, cluster);
-    if !membership.exists() {
-        joiner.check_reachable_from_seeds()?;
-    }
-    let kind = choose_engine(config)?;
-    let budget = budget.with_engine(kind);
-    let connection_limits = ConnectionLimits::new(budget, files);
-    let store_options = store_options(config, budget, connection_limits.store_files);
-    let (mut engine, opened, join_response) =
-        open_store::open_or_replace_corrupt(config, &joiner, &mut membership, store_options, stop)?;
-    store_opened();
-    log_store_recovery(&config.data_dir, &opened);
-    split_brain_recovery::fail_if_marked_as_clone(&config.data_dir)?;
-    let now_ms = clock.now().wall_ms;
-    split_brain_recovery::recover_from_split_brain(config, &mut engine, &joiner, now_ms)?;
-    split_brain_recovery::recover_from_wrong_members(config, &mut engine, &joiner, now_ms)?;
-    let site = bootstrap::check_or_record_site(config, &engine, &me.site)?;
-    let discovered = bootstrap::discover_cluster(
+    let files = process_stats::raise_open_file_limit(config.shards)?;
+    let startup = NodeStartup {
+        credentials: Arc::new(read_credentials(config)?),
+        keys: read_key_file(&config.tls.cluster_key)?,
+        node: config.own_ring_member().map_err(|error| ServeError::invalid_config(&error))?,
+        files: usize::try_from(files).unwrap_or(usize::MAX),
         config,
-        &mut engine,
-        cluster,
-        &joiner,
-        &membership,
-        join_response,
-    )?;
-    let bootstrap_ms = (!discovered.is_stored).then(|| clock.now().wall_ms);
-    let bootstrap_info =
-        split_brain_recovery::read_or_store_bootstrap_info(&config.data_dir, bootstrap_ms)?;
-    let unsaved = discovered.first_boot_meta_writes();
-    let writes = unsaved.into_iter().chain(site).collect();
-    let identity =
-        establish_data_dir_identity(config, &mut engine, cluster, me.id, &opened, writes, clock)?;
-    if !membership.exists() {
-        membership.save(&joiner.seed_addresses);
-    }
-    let stored_ring = StoredClusterState::read(|key| {
-        read_meta(config, &engine, key).map_err(StoredRingError::Store)
-    })
-    .map_err(|error| error.into_serve_error(config))?;
-    let ring = match stored_ring.config() {
-        Some(cluster_config) => Arc::new(cluster_config.ring_for_reads()),
-        None => Arc::new(discovered.initial_ring.clone()),
-    };
-    log_data_dir_open(config, kind, &identity, &ring);
-    let known_members = known_members(config, &engine, &me, &discovered.initial_ring)?;
-    let options = Options {
-        me: me.id,
-        initial_ring: Arc::new(discovered.initial_ring),
-        stored_ring,
-        cluster_id: cluster,
-        cluster_name: discovered.cluster_name,
-        context_key: ContextMacKey::new(blake3::derive_key(CONTEXT_MAC_DERIVATION_LABEL, &secret)),
-        identity,
-        durable_writes: config.store_durability() == Durability::Sync,
-        limits: limits_from_config(config, budget),
-        gossip: gossip_timing(config),
-        seed: u64::from_le_bytes(random()?),
-    };
-    let mut node = Node::new(options, clock.now())
-        .map_err(|error| ServeError::store_failure(&config.data_dir, &error))?;
-    node.init_known_members(&known_members);
-    node.handle_lost_token_ranges(engine.reader().lost_token_ranges());
-    node.update_host_status(HostStatus { engine: Some(kind.name()), ..HostStatus::default() });
-    let keys = read_quic_endpoint_keys(&config.data_dir.join("net.keys"))?;
-    Ok(BootedNode {
-        process: ProcessIdentity::new(u64::from_le_bytes(random()?), me.address, bootstrap_info),
-        connection_limits,
-        node,
-        engine,
+        clock,
+        stop,
         budget,
-        credentials,
-        ring,
-        joiner,
-        me: me.id,
-        site: me.site,
-        endpoint_keys: keys,
-        tokens: TokenVerifier::new(token_keys),
-        membership_file: membership,
-    })
+    };
+    // The first shard's checks must pass before the others create or change anything.
+    let mut first = startup.open_shard(Shard::FIRST)?;
+    let further = startup.open_further_shards()?;
+    stores_opened();
+    let cluster = startup.discover_cluster(&mut first)?;
+    let mut response = JoinResponse {
+        cluster_name: cluster.cluster_name.clone(),
+        ring: cluster.initial_ring.to_bytes().into(),
+        config: Bytes::new(),
+        members: Bytes::new(),
+        report: None,
+    };
+    let mut records = read_meta(config, &first.engine, META_MEMBERS_KEY)?
+        .and_then(|stored| records_from_bytes(&stored))
+        .unwrap_or_default();
+    let mut shards = vec![startup.build_shard(first, cluster)?];
+    let current = shards[0].node.state_view().config().clone();
+    response.config = current.to_bytes().into();
+    // Each further shard gets the response that the first would give to its request to join.
+    for me in further.iter().map(|shard| &shard.joiner.me) {
+        if current.member(me.id).is_none() && records.iter().all(|record| record.name != me.name) {
+            records.push(MemberRecord { version: 1, applicant: true, ..MemberRecord::from(me) });
+        }
+    }
+    response.members = records_to_bytes(&records);
+    for mut shard in further {
+        let response = shard.join_response.take().unwrap_or_else(|| response.clone());
+        let OpenedShard { config, engine, .. } = &mut shard;
+        split_brain_recovery::follow_first_shard(config, engine, &response, clock.now().wall_ms)?;
+        let cluster = bootstrap::discover_cluster_of_further_shard(config, engine, response)?;
+        shards.push(startup.build_shard(shard, cluster)?);
+    }
+    Ok(shards)
 }
 
-fn log_data_dir_open(config: &NodeConfig, kind: EngineKind, identity: &Identity, ring: &Ring) {
+impl NodeStartup<'_> {
+    fn cluster_id(&self) -> u128 {
+        self.credentials.identity().cluster
+    }
+
+    fn open_shard(&self, shard: Shard) -> Result<OpenedShard, ServeError> {
+        let config = self.config.for_shard(shard);
+        let mut joiner = Joiner {
+            credentials: self.credentials.clone(),
+            me: self.node.to_shard(shard).map_err(|error| ServeError::invalid_config(&error))?,
+            states_default_weight: config.weight == Some(1),
+            listen: config.listen.clone(),
+            seed_addresses: seed_addresses(&config),
+            partition: PartitionSimulator::from_config(&config),
+        };
+        let mut membership = MembershipFile::read(&config, self.cluster_id());
+        if shard != Shard::FIRST {
+            joiner.seed_addresses.insert(0, self.node.address.clone());
+        } else if !membership.exists() {
+            joiner.check_reachable_from_seeds()?;
+        }
+        let budget = self.budget.with_engine(choose_engine(&config)?);
+        let options =
+            store_options(&config, budget, ConnectionLimits::new(budget, self.files).store_files);
+        let (engine, report, join_response) = open_store::open_or_replace_corrupt(
+            &config,
+            &joiner,
+            &mut membership,
+            options,
+            self.stop,
+        )?;
+        log_store_recovery(&config.data_dir, &report);
+        Ok(OpenedShard { config, joiner, membership, budget, engine, report, join_response })
+    }
+
+    /// Opens the stores concurrently, because each may have to replay its journal.
+    fn open_further_shards(&self) -> Result<Vec<OpenedShard>, ServeError> {
+        thread::scope(|scope| {
+            let open = |shard| spawn_for_shard(scope, shard, move || self.open_shard(shard));
+            let threads: Vec<_> = self.config.shard_count().iter().skip(1).map(open).collect();
+            let join = |thread: io::Result<ScopedJoinHandle<'_, _>>| {
+                thread
+                    .map_err(ServeError::Start)?
+                    .join()
+                    .unwrap_or_else(|panic| resume_unwind(panic))
+            };
+            threads.into_iter().map(join).collect()
+        })
+    }
+
+    /// Determines the cluster of the first shard, and so of the node.
+    fn discover_cluster(&self, first: &mut OpenedShard) -> Result<InitialClusterInfo, ServeError> {
+        let OpenedShard { config, engine, joiner, membership, join_response, .. } = first;
+        split_brain_recovery::fail_if_marked_as_clone(&config.data_dir)?;
+        let now_ms = self.clock.now().wall_ms;
+        split_brain_recovery::recover_from_split_brain(config, engine, joiner, now_ms)?;
+        split_brain_recovery::recover_from_wrong_members(config, engine, joiner, now_ms)?;
+        bootstrap::check_or_record_site(config, engine, &self.node.site)?;
+        let (cluster, response) = (self.cluster_id(), join_response.take());
+        bootstrap::discover_cluster(config, engine, cluster, joiner, membership, response)
+    }
+
+    fn build_shard(
+        &self,
+        opened: OpenedShard,
+        discovered: InitialClusterInfo,
+    ) -> Result<BootedShard, ServeError> {
+        let OpenedShard { config, joiner, mut membership, budget, mut engine, report, .. } = opened;
+        let (me, clock, cluster) = (&joiner.me, self.clock, self.cluster_id());
+        let dir = &config.data_dir;
+        let site = bootstrap::check_or_record_site(&config, &engine, &me.site)?;
+        let bootstrap_ms = (!discovered.is_stored).then(|| clock.now().wall_ms);
+        let bootstrap_info = split_brain_recovery::read_or_store_bootstrap_info(dir, bootstrap_ms)?;
+        let writes = discovered.first_boot_meta_writes().into_iter().chain(site).collect();
+        let identity = establish_data_dir_identity(
+            &config,
+            &mut engine,
+            cluster,
+            me.id,
+            &report,
+            writes,
+            clock,
+        )?;
+        let is_first = me.shard == Shard::FIRST;
+        if is_first && !membership.exists() {
+            membership.save(&joiner.seed_addresses);
+        }
+        let stored_ring = StoredClusterState::read(|key| {
+            read_meta(&config, &engine, key).map_err(StoredRingError::Store)
+        })
+        .map_err(|error| error.into_serve_error(&config))?;
+        let ring = match stored_ring.config() {
+            Some(cluster_config) => Arc::new(cluster_config.ring_for_reads()),
+            None => Arc::new(discovered.initial_ring.clone()),
+        };
+        let kind = engine.reader().engine_kind();
+        log_data_dir_open(&me.name, kind, &identity, &ring);
+        let known_members = known_members(&config, &engine, me, &discovered.initial_ring)?;
+        let context_key = blake3::derive_key(CONTEXT_MAC_DERIVATION_LABEL, &self.keys.secret);
+        let options = Options {
+            me: me.id,
+            initial_ring: Arc::new(discovered.initial_ring),
+            stored_ring,
+            cluster_id: cluster,
+            cluster_name: discovered.cluster_name,
+            context_key: ContextMacKey::new(context_key),
+            identity,
+            durable_writes: config.store_durability() == Durability::Sync,
+            limits: limits_from_config(&config, budget),
+            gossip: gossip_timing(&config),
+            seed: u64::from_le_bytes(random()?),
+        };
+        let mut node = Node::new(options, clock.now())
+            .map_err(|error| ServeError::store_failure(dir, &error))?;
+        node.init_known_members(&known_members);
+        node.handle_lost_token_ranges(engine.reader().lost_token_ranges());
+        node.update_host_status(HostStatus { engine: Some(kind.name()), ..HostStatus::default() });
+        let process_id = u64::from_le_bytes(random()?);
+        Ok(BootedShard {
+            process: ProcessIdentity::new(process_id, me.address.clone(), bootstrap_info),
+            endpoint_keys: read_quic_endpoint_keys(&dir.join("net.keys"))?,
+            connection_limits: ConnectionLimits::new(budget, self.files),
+            credentials: self.credentials.clone(),
+            tokens: TokenVerifier::new(self.keys.token_keys.clone()),
+            membership_file: is_first.then_some(membership),
+            config,
+            node,
+            engine,
+            budget,
+            ring,
+            joiner,
+        })
+    }
+}
+
+fn log_data_dir_open(name: &str, kind: EngineKind, identity: &Identity, ring: &Ring) {
     tracing::info!(
-        name = config.name,
+        name,
         engine = kind.name(),
         uuid = %identity.uuid,
         boot = identity.boot_count,
@@ -213,6 +336,7 @@ fn limits_from_config(config: &NodeConfig, budget: MemoryBudget) -> Limits {
 fn store_options(config: &NodeConfig, budget: MemoryBudget, open_files_max: usize) -> DiskOptions {
     DiskOptions {
         engine: config.engine.map(|setting| setting.0),
+        stores_in_process: config.shards,
         open_files_max,
         table_bytes: config.table_size.0,
         disk_reserve_bytes: 16 * config.table_size.0,
@@ -275,7 +399,11 @@ fn known_members(
 ) -> Result<MembersKnownAtStartup, ServeError> {
     let listed = config.members.iter().map(MemberConfig::to_ring_member);
     let listed = listed.collect::<Result<Vec<_>, _>>();
-    let mut listed = listed.map_err(|error| ServeError::invalid_config(&error))?;
+    let nodes = listed.map_err(|error| ServeError::invalid_config(&error))?;
+    let shards_of = |node: Member| {
+        config.shard_count().iter().filter_map(move |shard| node.to_shard(shard).ok())
+    };
+    let mut listed: Vec<_> = nodes.into_iter().flat_map(shards_of).collect();
     // An entry that was added to the list later must not admit its node.
     listed.retain(|member| member.id == own.id || initial_ring.member(member.id).is_some());
     if listed.is_empty() {
@@ -304,7 +432,8 @@ fn gossip_timing(config: &NodeConfig) -> quorate_gossip::Config {
     let own = config.advertise.as_ref().unwrap_or(&config.listen);
     let others = config.members.iter().map(|member| &member.address);
     let all = others.chain(&config.join).chain([own]);
-    let is_few = config.members.len().max(config.join.len()) <= FAST_GOSSIP_MEMBERS_MAX;
+    let nodes = config.members.len().max(config.join.len());
+    let is_few = nodes * usize::from(config.shards) <= FAST_GOSSIP_MEMBERS_MAX;
     if is_few && config.dev_delay.is_none() && all.into_iter().all(|address| loopback(address)) {
         quorate_gossip::Config::for_localhost()
     } else {

@@ -10,8 +10,9 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use quorate_model::storage::Table;
-use quorate_ring::ClusterConfig;
+use quorate_ring::{ClusterConfig, Shard};
 use quorate_runtime::cluster::{
     pending_members::{JoinResponse, records_from_bytes},
     unopenable_store::{RebuildBlocker, check_rebuild_is_safe},
@@ -32,8 +33,8 @@ const REBUILD_PERMISSION_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Opens the store. If it had to be replaced, also returns a member's response, if there was any.
 ///
-/// Fails if the store is too old, or belongs to another member or cluster. Cancelling `stop` ends the wait
-/// for permission to rebuild.
+/// Fails if the store is too old, belongs to another member or cluster, or needs more shards. Cancelling
+/// `stop` ends the wait for permission to rebuild.
 pub(super) fn open_or_replace_corrupt(
     config: &NodeConfig,
     joiner: &Joiner,
@@ -42,16 +43,25 @@ pub(super) fn open_or_replace_corrupt(
     stop: &CancellationToken,
 ) -> Result<(DiskEngine, OpenReport, Option<JoinResponse>), ServeError> {
     let dir = &config.data_dir;
-    let (cluster, me) = (joiner.credentials.identity().cluster, joiner.me.id);
+    let (cluster, me) = (joiner.credentials.identity().cluster, &joiner.me);
+    let check = |read_meta: &dyn Fn(&[u8]) -> Option<Bytes>| {
+        directory_owner::check(config, cluster, me, read_meta)?;
+        // A further shard that was stopped for a time may have an outdated configuration.
+        if me.shard == Shard::FIRST {
+            bootstrap::check_stored_shards(config, read_meta)
+        } else {
+            Ok(())
+        }
+    };
     // Opening a store rewrites some of its files, and may set a corrupt one aside.
     let saved = DiskEngine::peek_metadata(dir).unwrap_or_default();
-    directory_owner::check(config, cluster, me, |key| saved.get(key).cloned())?;
+    check(&|key| saved.get(key).cloned())?;
     // A crash may have left no current copy of the metadata, or only the engine's folder may be foreign.
     let mut verdict = Ok(());
     let mut opened = DiskEngine::open_if(dir, options, &mut |reader| {
         let read_meta = |key: &[u8]| reader.get(Table::Meta, key).ok()?;
-        verdict = bootstrap::check_data_dir_version(config, read_meta)
-            .and_then(|()| directory_owner::check(config, cluster, me, read_meta));
+        verdict =
+            bootstrap::check_data_dir_version(config, read_meta).and_then(|()| check(&read_meta));
         verdict.is_ok()
     });
     verdict?;

@@ -28,10 +28,8 @@ use crate::{
 /// Reloads certificates and revoked tokens from the configuration file into the running server.
 pub(super) struct Reloader {
     pub(super) file: PathBuf,
-    /// The node's name at its start. A reload ignores a changed name in the configuration file.
-    pub(super) name: String,
-    pub(super) host: Arc<Host>,
-    pub(super) endpoint: Endpoint,
+    /// All shards, in order.
+    pub(super) shards: Vec<(Arc<Host>, Endpoint)>,
     pub(super) public_tls: watch::Sender<FrontendTls>,
 }
 
@@ -75,24 +73,28 @@ impl Reloader {
         // Apply new revocations even if the file is invalid. Only a valid file can lift a revocation.
         let text = fs::read(&self.file).unwrap_or_default();
         let mut revoked = parse_revoked_tokens_leniently(&String::from_utf8_lossy(&text));
-        revoked.extend(self.host.revoked_tokens.load().iter());
-        self.host.set_revoked_tokens(revoked);
+        let first = &self.shards[0].0;
+        revoked.extend(first.revoked_tokens.load().iter());
+        first.set_revoked_tokens(revoked);
 
         let mut config = read_config(&self.file)?;
-        config.name.clone_from(&self.name);
+        // A reload ignores a changed name.
+        config.name.clone_from(&first.name);
         config.validate().map_err(ServeError::from)?;
-        let credentials = read_credentials(&config)?;
-        if credentials.identity().cluster != self.host.cluster {
+        let credentials = Arc::new(read_credentials(&config)?);
+        if credentials.identity().cluster != first.cluster {
             return Err(ReloadError::OtherCluster);
         }
-        let tokens = TokenVerifier::new(read_key_file(&config.tls.cluster_key)?.token_keys);
-        let server = server_config(&credentials, self.host.buffers.budget)?;
+        let token_keys = read_key_file(&config.tls.cluster_key)?.token_keys;
+        let server = server_config(&credentials, first.buffers.budget)?;
         let public = FrontendTls::read(&config)?;
-        self.host.renew_credentials(Arc::new(credentials))?;
+        for (host, endpoint) in &self.shards {
+            host.renew_credentials(credentials.clone())?;
+            endpoint.set_server_config(Some(server.clone()));
+            host.tokens.store(Arc::new(TokenVerifier::new(token_keys.clone())));
+        }
         self.public_tls.send_replace(public);
-        self.endpoint.set_server_config(Some(server));
-        self.host.tokens.store(Arc::new(tokens));
-        self.host.set_revoked_tokens(parse_credential_ids(&config.revoked_tokens));
+        first.set_revoked_tokens(parse_credential_ids(&config.revoked_tokens));
         Ok(())
     }
 }

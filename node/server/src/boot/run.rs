@@ -7,62 +7,43 @@
 //! | completions | the store's thread has ended |
 //! | the store's thread | the node is stopping, or its disk failed: exit 1 |
 //!
-//! A panic in any of these tasks ends the process.
+//! Each shard runs these tasks on a runtime of its own, and the shards share one fate: a panic in any task, or
+//! the failure of any store, ends the process.
 
 use std::{
     net::{SocketAddr, TcpListener, UdpSocket},
     sync::Arc,
+    thread,
     time::Duration,
 };
 
-use quinn::{Endpoint, Runtime as _};
+use futures_util::future::join_all;
 use quorate_client::{transport, transport::close};
-use quorate_ring::NodeId;
-use quorate_wire::Hello;
+use quorate_ring::Shard;
 use tokio::{
-    runtime::{Builder, Runtime},
+    runtime::{Builder, Handle, Runtime},
     signal::unix::{Signal, SignalKind, signal},
-    sync::{Notify, Semaphore, mpsc, watch},
-    task::{JoinHandle, spawn_blocking},
+    sync::watch,
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     dns_cache,
-    membership_file::MembershipFile,
-    open_node::{self, BootedNode},
+    open_node::{self, BootedShard},
     reload_credentials::{self, Reloader},
+    run_shard::{NodeWideState, RunningShard, ShardComponents},
     split_brain_recovery,
 };
 use crate::{
-    access::{ConnectionRegistry, PortKind},
+    access::PortKind,
     config::{NodeConfig, build_info::UNOPTIMISED_WARNING, error::ServeError, files},
-    disk::{
-        reader_threads::{ReadResult, StoreReaderPools},
-        store_thread::{self, StoreJoinHandle, StoreThread},
-        watchdog::Watchdog,
-    },
-    host::{
-        DiskMonitor, Host, HostDependencies, PeerLinkFactory, health::HealthMonitor, memory_monitor,
-    },
+    host::{Host, memory_monitor, siblings::introduce_siblings},
     http::{self, HttpFrontend},
-    net::{
-        advertised_address,
-        buffer_pools::BufferPools,
-        frames::quic_close_code,
-        listener,
-        peer_link::{CONCURRENT_REDIALS_MAX, Link},
-    },
-    observe::{logging, metrics::Metrics, traces},
-    os::{clock::Clock, host_limits, postponable_timer::QuicRuntime, random},
-    quic::{
-        accept::{self, QuicAcceptor},
-        duplicate_node_detection::DuplicatePeerDetector,
-        join::Joiner,
-    },
+    net::{advertised_address::ClientFacingAddress, frames::quic_close_code, listener},
+    observe::{logging, traces},
+    os::{clock::Clock, host_limits, random, shard_threads::spawn_for_shard},
     redis::{self, RedisFrontend},
-    simulated_network::{delay, partition::PartitionSimulator},
     view::text_formats,
 };
 
@@ -80,7 +61,6 @@ const REQUESTS_TIMEOUT_AFTER_GRACE: Duration = Duration::from_secs(3);
 const STARTUP_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a graceful stop waits for peers and clients to learn that their connections are closed.
 const CONNECTION_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
-const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How a node stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,7 +97,7 @@ pub fn serve_standalone(config: &NodeConfig, verbose: bool) -> Result<ExitReason
     logging::init(if verbose { VERBOSE_LOG_FILTER } else { LOG_FILTER });
     traces::check_otlp_compiled_in()?;
     config.validate()?;
-    host_limits::check_thread_limit(config.thread_count())?;
+    host_limits::check_thread_limit(config.threads_per_shard(), config.shards)?;
     if let Some(warning) = UNOPTIMISED_WARNING {
         tracing::warn!("{warning}");
     }
@@ -134,6 +114,7 @@ pub fn serve_standalone(config: &NodeConfig, verbose: bool) -> Result<ExitReason
 
 /// Runs a node inside the caller's process, and blocks until `stop` is triggered. The caller handles panics,
 /// and must not let the node continue after one. Without `sockets`, the node binds the configured addresses.
+/// Further shards always bind their own.
 pub fn serve_embedded(
     config: &NodeConfig,
     sockets: Option<Sockets>,
@@ -171,6 +152,10 @@ fn run(
     let signals = (process == StandaloneOrEmbedded::Standalone)
         .then(|| handle_signals(stop.clone(), has_booted.clone()));
     let (_signal_runtime, hangup) = signals.transpose().map_err(ServeError::Start)?.unzip();
+    config.validate()?;
+    // Only a check, before any shard is created. Ports that stay closed until the node is ready let clients
+    // fail over immediately.
+    drop(bind_further_shards(config)?);
     dns_cache::restore_saved_addresses(&config.data_dir);
     let booted = open_node::boot(config, clock, &stop.gracefully, || {
         if process == StandaloneOrEmbedded::Standalone {
@@ -184,25 +169,47 @@ fn run(
     }
     let booted = booted.map_err(ServeError::reclassify_if_corrupt)?;
     let sockets = sockets.map_or_else(|| Sockets::bind_sockets(config), Ok)?;
-    let runtime = build_runtime(config.thread_count()).map_err(ServeError::Start)?;
-    let reason =
-        runtime.block_on(Box::pin(run_node(config, booted, sockets, clock, stop, process, hangup)));
-    // Shutting down the runtime ends the connections that are still open. Dropping it instead would
+    let further_sockets = bind_further_shards(config)?;
+    let runtimes = config.shard_count().iter().map(|shard| build_runtime(config, shard));
+    let runtimes = runtimes.collect::<Result<Vec<_>, _>>().map_err(ServeError::Start)?;
+    let node = Server { config, clock, stop, process };
+    let handles = runtimes.iter().map(|runtime| runtime.handle().clone());
+    let shards = booted.into_iter().zip(handles).collect();
+    let serve = Box::pin(node.serve(shards, sockets, further_sockets, hangup));
+    let reason = match &runtimes[..] {
+        [only] => only.block_on(serve),
+        _ => thread::scope(|scope| {
+            let served = CancellationToken::new();
+            let _end_threads = served.drop_guard_ref();
+            for (shard, runtime) in config.shard_count().iter().zip(&runtimes) {
+                let served = served.clone().cancelled_owned();
+                spawn_for_shard(scope, shard, || runtime.block_on(served))
+                    .map_err(ServeError::Start)?;
+            }
+            runtimes[0].handle().block_on(serve)
+        }),
+    };
+    // Shutting down a runtime ends the connections that are still open. Dropping it instead would
     // wait for a disk that hangs.
-    runtime.shutdown_timeout(process.close_timeout());
+    let deadline = std::time::Instant::now() + process.close_timeout();
+    for runtime in runtimes {
+        runtime.shutdown_timeout(deadline.saturating_duration_since(std::time::Instant::now()));
+    }
     let reason = reason?;
     tracing::info!(?reason, "stopped");
     Ok(reason)
 }
 
-fn build_runtime(threads: usize) -> std::io::Result<Runtime> {
+fn build_runtime(config: &NodeConfig, shard: Shard) -> std::io::Result<Runtime> {
+    let threads = config.threads_per_shard();
+    let name = if config.shards == 1 { "node".to_owned() } else { format!("node/{}", shard.get()) };
     // With a single thread, use the simpler runtime without work stealing.
     let mut builder =
         if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
     builder
         .worker_threads(threads)
         .thread_stack_size(quorate_redis::script::RUN_STACK_BYTES)
-        .thread_name("node")
+        .thread_name(name)
         .enable_all()
         .build()
 }
@@ -224,16 +231,12 @@ impl Sockets {
             let address = address.to_owned();
             move |source| ServeError::Bind { address, key, source }
         };
-        let parse = |address: &str| {
-            let parsed = address.parse::<SocketAddr>();
-            parsed.map(listener::with_ipv4_fallback).map_err(std::io::Error::other)
-        };
-        let quic = parse(&config.listen)
+        let quic = parse_address(&config.listen)
             .and_then(transport::bind)
             .map_err(bind_error(&config.listen, "listen"))?;
         host_limits::warn_of_small_udp_buffers(&quic);
         let listen = |address: &String, key| {
-            let listener = parse(address).and_then(listener::bind);
+            let listener = parse_address(address).and_then(listener::bind);
             listener.map_err(bind_error(address, key))
         };
         Ok(Self {
@@ -244,20 +247,18 @@ impl Sockets {
     }
 }
 
-/// All parts of a running node, before its tasks start.
-struct ServerComponents {
-    host: Arc<Host>,
-    endpoint: Endpoint,
-    http: tokio::net::TcpListener,
-    redis: Option<(tokio::net::TcpListener, redis::RedisSettings)>,
-    public_tls: watch::Sender<files::FrontendTls>,
-    http_settings: http::HttpSettings,
-    links: mpsc::UnboundedReceiver<Arc<Link>>,
-    joiner: Joiner,
-    me: NodeId,
-    membership_file: MembershipFile,
-    store: StoreThread,
-    reads: mpsc::Receiver<Vec<ReadResult>>,
+fn parse_address(address: &str) -> std::io::Result<SocketAddr> {
+    address.parse().map(listener::with_ipv4_fallback).map_err(std::io::Error::other)
+}
+
+/// Binds the QUIC ports of all shards but the first.
+fn bind_further_shards(config: &NodeConfig) -> Result<Vec<UdpSocket>, ServeError> {
+    let bind = |shard| {
+        let address = config.for_shard(shard).listen;
+        let socket = parse_address(&address).and_then(transport::bind);
+        socket.map_err(|source| ServeError::BindShard { address, shards: config.shards, source })
+    };
+    config.shard_count().iter().skip(1).map(bind).collect()
 }
 
 /// The tasks of the HTTP port. They stop first, while the node can still produce their pending responses.
@@ -279,356 +280,214 @@ impl HttpTasks {
     }
 }
 
-async fn run_node(
-    config: &NodeConfig,
-    booted: BootedNode,
-    sockets: Sockets,
+/// Starts and stops what the shards of a node share.
+struct Server<'a> {
+    config: &'a NodeConfig,
     clock: Clock,
-    stop: &StopHandle,
+    stop: &'a StopHandle,
     process: StandaloneOrEmbedded,
-    hangup: Option<Signal>,
-) -> Result<ExitReason, ServeError> {
-    let server = build_server(config, booted, sockets, clock)?;
-    let host = server.host.clone();
-    let endpoint = server.endpoint.clone();
-    let tasks = TaskTracker::new();
-    let ended = CancellationToken::new();
-    if process == StandaloneOrEmbedded::Standalone {
-        let buffers = &host.buffers;
-        let pools = [&buffers.requests, &buffers.responses, &buffers.reads].map(Arc::clone);
-        memory_monitor::spawn_memory_monitor(
-            buffers.budget.total(),
-            pools,
-            host.connections.clone(),
-        )
-        .map_err(ServeError::Start)?;
-        if let Some(file) = config.file.clone() {
-            let reload = Reloader {
-                file,
-                name: config.name.clone(),
-                host: host.clone(),
-                endpoint: endpoint.clone(),
-                public_tls: server.public_tls.clone(),
-            };
-            tasks.spawn(reload.reload_on_sighup(hangup, ended.clone()));
-        }
-    }
-    let saving = dns_cache::save_on_change(config.data_dir.clone());
-    tasks.spawn(ended.clone().run_until_cancelled_owned(saving));
-    let http_tasks = HttpTasks::default();
-    let (completing, thread) = server.spawn_tasks(&tasks, &http_tasks, &ended);
-    tracing::info!(
-        name = config.name,
-        memory = text_formats::format_size(host.buffers.budget.total() as u64),
-        listen = config.listen,
-        http = config.http,
-        http_connections = host.connections.limits.max_for_port(PortKind::Http),
-        threads = config.thread_count(),
-        "serving"
-    );
-    let (reason, deadline) = await_stop_and_drain(&host, stop).await;
-    let eviction = host.process.eviction_reason();
-    let evicted =
-        eviction.map(|why| split_brain_recovery::persist_self_eviction_reason(config, why));
-    http_tasks.drain_http_connections(deadline, &stop.now).await;
-    endpoint.close(quic_close_code(close::SHUTDOWN), b"the node is stopping");
-    let _ = timeout(CONNECTION_CLOSE_TIMEOUT, endpoint.wait_idle()).await;
-    ended.cancel();
-    host.close_store();
-    let _ = timeout(process.close_timeout(), host.stop_reader_threads()).await;
-    // The completions task ends once the store's thread has flushed and dropped its end of the channel.
-    let forced = async {
-        stop.now.cancelled().await;
-        sleep(process.close_timeout()).await;
-    };
-    let closed = async {
-        let _ = completing.await;
-        // All writes are on disk now. The engine only waits for its own threads, whose reads may hang.
-        let ended = async {
-            while !thread.is_finished() {
-                sleep(Duration::from_millis(1)).await;
-            }
-        };
-        timeout(STOP_TIMEOUT, ended).await.is_ok()
-    };
-    let is_closed = tokio::select! {
-        biased;
-        is_closed = closed => is_closed,
-        () = forced => false,
-    };
-    if !is_closed {
-        tracing::warn!("the disk is slow or hung; stopping without closing the store");
-    }
-    if let Some(tracer) = &host.tracer {
-        // Blocking briefly is harmless here, because all requests have ended.
-        tracer.close();
-    }
-    let flushed = is_closed.then(|| thread.join().expect("a panic ends the process"));
-    let flush_failure = || Some(ServeError::store_failure(&config.data_dir, &flushed?.err()?));
-    if let Some(error) = host.take_fatal_error().or_else(flush_failure) {
-        let error = error.reclassify_if_corrupt();
-        tracing::error!("{error}");
-        return Err(error);
-    }
-    evicted.map_or(Ok(if is_closed { reason } else { ExitReason::Forced }), Err)
 }
 
-fn build_quic_endpoint(
-    config: &NodeConfig,
-    booted: &BootedNode,
-    udp: UdpSocket,
-) -> Result<Endpoint, ServeError> {
-    let socket = QuicRuntime.wrap_udp_socket(udp).map_err(ServeError::Start)?;
-    let socket = delay::wrap_socket(config, socket);
-    let socket = match PartitionSimulator::from_config(config) {
-        Some(cut) => cut.wrap_socket(socket),
-        None => socket,
-    };
-    Endpoint::new_with_abstract_socket(
-        booted.endpoint_keys.endpoint_config(),
-        Some(accept::server_config(&booted.credentials, booted.budget)?),
-        socket,
-        Arc::new(QuicRuntime),
+impl Server<'_> {
+    /// Runs the node until it stops. Must be called in the context of the first shard's runtime.
+    async fn serve(
+        self,
+        booted: Vec<(BootedShard, Handle)>,
+        sockets: Sockets,
+        further_sockets: Vec<UdpSocket>,
+        hangup: Option<Signal>,
+    ) -> Result<ExitReason, ServeError> {
+        let config = self.config;
+        let client_address = |listener: &TcpListener| {
+            let bound = listener.local_addr().map_err(ServeError::Start)?;
+            Ok::<_, ServeError>(ClientFacingAddress::new(bound, &booted[0].0.joiner.me.address))
+        };
+        let (public_tls, tls) = watch::channel(files::FrontendTls::read(config)?);
+        let http = client_address(&sockets.http)?;
+        let redis = sockets.redis.as_ref().map(client_address).transpose()?;
+        let shared = NodeWideState::new(self.clock, tls, http, redis);
+        let mut components = Vec::new();
+        let udp = [sockets.quic].into_iter().chain(further_sockets);
+        for ((shard, runtime), socket) in booted.into_iter().zip(udp) {
+            let shared = shared.clone();
+            let built = runtime.spawn(async move { ShardComponents::new(shard, socket, &shared) });
+            components.push(built.await.expect("a panic ends the process")?);
+        }
+        let hosts: Vec<_> = components.iter().map(|shard| shard.host.clone()).collect();
+        introduce_siblings(&hosts);
+        let first = &hosts[0];
+        first.set_revoked_tokens(reload_credentials::parse_credential_ids(&config.revoked_tokens));
+        let http_tasks = HttpTasks::default();
+        self.spawn_front_ends(first, sockets.http, sockets.redis, &shared, &http_tasks)?;
+        let shards: Vec<_> =
+            components.into_iter().map(|shard| shard.spawn_tasks(&shared)).collect();
+        let NodeWideState { tasks, ended, .. } = &shared;
+        if self.process == StandaloneOrEmbedded::Standalone {
+            spawn_memory_monitor(first)?;
+            if let Some(file) = config.file.clone() {
+                let shards =
+                    shards.iter().map(|shard| (shard.host.clone(), shard.endpoint.clone()));
+                let reload =
+                    Reloader { file, shards: shards.collect(), public_tls: public_tls.clone() };
+                tasks.spawn(reload.reload_on_sighup(hangup, ended.clone()));
+            }
+        }
+        let saving = dns_cache::save_on_change(config.data_dir.clone());
+        tasks.spawn(ended.clone().run_until_cancelled_owned(saving));
+        tracing::info!(
+            name = config.name,
+            memory = text_formats::format_size(first.node_budget().total() as u64),
+            listen = config.listen,
+            http = config.http,
+            http_connections = first.connections.limits.max_for_port(PortKind::Http) * hosts.len(),
+            threads = config.threads_per_shard() * hosts.len(),
+            shards = Some(config.shards).filter(|shards| *shards > 1),
+            "serving"
+        );
+        let (reason, deadline) = await_stop_and_drain(&hosts, self.stop).await;
+        let eviction = hosts.iter().find_map(|host| host.process.eviction_reason());
+        let evicted =
+            eviction.map(|why| split_brain_recovery::persist_self_eviction_reason(config, why));
+        http_tasks.drain_http_connections(deadline, &self.stop.now).await;
+        for shard in &shards {
+            shard.endpoint.close(quic_close_code(close::SHUTDOWN), b"the node is stopping");
+        }
+        let idle = join_all(shards.iter().map(|shard| shard.endpoint.wait_idle()));
+        let _ = timeout(CONNECTION_CLOSE_TIMEOUT, idle).await;
+        ended.cancel();
+        let closed = join_all(shards.into_iter().map(|shard| self.close_store(shard))).await;
+        let are_closed =
+            closed.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter().all(|is| is);
+        evicted.map_or(Ok(if are_closed { reason } else { ExitReason::Forced }), Err)
+    }
+
+    /// Starts serving the HTTP and Redis ports. The first shard accepts connections, and all shards serve them.
+    fn spawn_front_ends(
+        &self,
+        first: &Arc<Host>,
+        http: TcpListener,
+        redis: Option<TcpListener>,
+        shared: &NodeWideState,
+        http_tasks: &HttpTasks,
+    ) -> Result<(), ServeError> {
+        let config = self.config;
+        let listen =
+            |listener| tokio::net::TcpListener::from_std(listener).map_err(ServeError::Start);
+        if let Some((listener, address)) = redis.zip(shared.redis.clone()) {
+            let settings = redis::RedisSettings {
+                tls: shared.tls.clone(),
+                buckets: config.redis_database_buckets(),
+                seed: u64::from_le_bytes(random::random()?),
+                plaintext: config.plaintext.into(),
+                multi: config.redis_multi,
+                pipeline: config.redis_pipeline,
+                scripts: config.redis_scripts,
+                address,
+            };
+            let shards =
+                RedisFrontend::for_each_shard(first, &settings, &shared.tasks, &shared.ended);
+            shared.tasks.spawn(redis::serve(shards, listen(listener)?));
+        }
+        let settings = http::HttpSettings {
+            allowed_hosts: config.http_allowed_hosts.clone(),
+            origins: config.http_origins.clone(),
+            plaintext: config.plaintext.into(),
+            address: shared.http.clone(),
+        };
+        let HttpTasks { tasks, stop } = http_tasks;
+        let frontend =
+            |host| HttpFrontend::new(host, settings.clone(), tasks.clone(), stop.clone());
+        let shards = first.all_shards().map(frontend).collect();
+        tasks.spawn(http::serve(shards, listen(http)?, shared.tls.clone()));
+        Ok(())
+    }
+
+    /// Flushes and closes the store of a shard whose tasks have ended. Returns false if the disk hangs, and
+    /// the shard's error if it has failed.
+    async fn close_store(&self, shard: RunningShard) -> Result<bool, ServeError> {
+        let RunningShard { host, data_dir, completing, store_thread, .. } = shard;
+        host.close_store();
+        let _ = timeout(self.process.close_timeout(), host.stop_reader_threads()).await;
+        // The completions task ends once the store's thread has flushed and dropped its end of the channel.
+        let forced = async {
+            self.stop.now.cancelled().await;
+            sleep(self.process.close_timeout()).await;
+        };
+        let closed = async {
+            let _ = completing.await;
+            // All writes are on disk now. The engine only waits for its own threads, whose reads may hang.
+            let ended = async {
+                while !store_thread.is_finished() {
+                    sleep(Duration::from_millis(1)).await;
+                }
+            };
+            timeout(STOP_TIMEOUT, ended).await.is_ok()
+        };
+        let is_closed = tokio::select! {
+            biased;
+            is_closed = closed => is_closed,
+            () = forced => false,
+        };
+        if !is_closed {
+            tracing::warn!("the disk is slow or hung; stopping without closing the store");
+        }
+        if let Some(tracer) = &host.tracer {
+            // Blocking briefly is harmless here, because all requests have ended.
+            tracer.close();
+        }
+        let flushed = is_closed.then(|| store_thread.join().expect("a panic ends the process"));
+        let flush_failure = || Some(ServeError::store_failure(&data_dir, &flushed?.err()?));
+        if let Some(error) = host.take_fatal_error().or_else(flush_failure) {
+            let error = error.reclassify_if_corrupt();
+            tracing::error!("{error}");
+            return Err(error);
+        }
+        Ok(is_closed)
+    }
+}
+
+fn spawn_memory_monitor(first: &Host) -> Result<(), ServeError> {
+    let pools = first.all_shards().flat_map(|host| {
+        [&host.buffers.requests, &host.buffers.responses, &host.buffers.reads].map(Arc::clone)
+    });
+    let connections = first.all_shards().map(|host| host.connections.clone());
+    memory_monitor::spawn_memory_monitor(
+        first.node_budget().total(),
+        pools.collect(),
+        connections.collect(),
     )
     .map_err(ServeError::Start)
 }
 
-fn build_server(
-    config: &NodeConfig,
-    booted: BootedNode,
-    sockets: Sockets,
-    clock: Clock,
-) -> Result<ServerComponents, ServeError> {
-    let endpoint = build_quic_endpoint(config, &booted, sockets.quic)?;
-    let http = tokio::net::TcpListener::from_std(sockets.http).map_err(ServeError::Start)?;
-    let (public_tls, tls) = watch::channel(files::FrontendTls::read(config)?);
-    let member = config.own_ring_member();
-    let member = member.map_err(|error| ServeError::invalid_config(&error))?;
-    let http_bound = http.local_addr().map_err(ServeError::Start)?;
-    let redis = match sockets.redis {
-        Some(listener) => {
-            let bound = listener.local_addr().map_err(ServeError::Start)?;
-            let address = advertised_address::ClientFacingAddress::new(bound, &member.address);
-            let listener = tokio::net::TcpListener::from_std(listener);
-            let buckets = config.redis_database_buckets();
-            let seed = u64::from_le_bytes(random::random()?);
-            Some((
-                listener.map_err(ServeError::Start)?,
-                redis::RedisSettings {
-                    tls,
-                    buckets,
-                    seed,
-                    plaintext: config.plaintext.into(),
-                    multi: config.redis_multi,
-                    pipeline: config.redis_pipeline,
-                    scripts: config.redis_scripts,
-                    address,
-                },
-            ))
-        }
-        None => None,
-    };
-    let cluster = booted.credentials.identity().cluster;
-    let (links, new_links) = mpsc::unbounded_channel();
-    let dialler = PeerLinkFactory {
-        hello: Hello::new(cluster, &config.name, booted.ring.epoch().get()),
-        credentials: booted.credentials.into(),
-        links,
-    };
-    let metrics = Metrics::new(&config.name, booted.budget.total());
-    let durability = config.store_durability();
-    let watchdog = Arc::new(Watchdog::default());
-    let commit_watchdog = Arc::new(Watchdog::default());
-    let syncs = metrics.sync_latency.clone();
-    let (commands, store) =
-        store_thread::start(booted.engine, durability, syncs, commit_watchdog.clone())
-            .map_err(ServeError::Start)?;
-    let reader = commands.reader().clone();
-    let buffers = BufferPools::new(booted.budget);
-    let watching = watchdog.clone();
-    let read = move |command| {
-        watching.run_monitored(|| store_thread::execute_read_or_scan(&reader, command))
-    };
-    let (readers, reads) = StoreReaderPools::new(&buffers.reads, read);
-    let host = Arc::new(Host::new(HostDependencies {
-        node: booted.node,
-        process: booted.process,
-        tokens: booted.tokens,
-        store: commands,
-        readers,
-        dialler,
-        clock,
-        metrics,
-        buffers,
-        connections: ConnectionRegistry::new(booted.connection_limits),
-        cluster,
-        name: config.name.clone(),
-        site: booted.site,
-        disk: DiskMonitor {
-            dir: config.data_dir.clone(),
-            free_min: config.disk_free_min.0,
-            checked: Notify::new(),
-            watchdog,
-            commit_watchdog,
-        },
-    }));
-    host.set_revoked_tokens(reload_credentials::parse_credential_ids(&config.revoked_tokens));
-    Ok(ServerComponents {
-        host,
-        endpoint,
-        http,
-        redis,
-        public_tls,
-        http_settings: http::HttpSettings {
-            allowed_hosts: config.http_allowed_hosts.clone(),
-            origins: config.http_origins.clone(),
-            plaintext: config.plaintext.into(),
-            address: advertised_address::ClientFacingAddress::new(http_bound, &member.address),
-        },
-        links: new_links,
-        joiner: booted.joiner,
-        me: booted.me,
-        membership_file: booted.membership_file,
-        store,
-        reads,
-    })
-}
-
-impl ServerComponents {
-    /// Starts every task. Returns the handles of the two that must end last: the store's thread, and
-    /// the task that passes its results to the node.
-    fn spawn_tasks(
-        self,
-        tasks: &TaskTracker,
-        http_tasks: &HttpTasks,
-        ended: &CancellationToken,
-    ) -> (JoinHandle<()>, StoreJoinHandle) {
-        let host = self.host;
-        let joiner = Arc::new(self.joiner);
-        let running = run_peer_links(
-            host.clone(),
-            joiner.clone(),
-            self.links,
-            self.endpoint.clone(),
-            tasks.clone(),
-            ended.clone(),
-        );
-        tasks.spawn(running);
-        let checking = joiner.clone().check_initial_members(host.clone());
-        tasks.spawn(ended.clone().run_until_cancelled_owned(checking));
-        tasks.spawn(joiner.resend_join_periodically(host.clone(), ended.clone()));
-        let acceptor = QuicAcceptor {
-            host: host.clone(),
-            me: self.me,
-            peer_processes: Arc::new(DuplicatePeerDetector::new(self.endpoint.clone())),
-            tasks: tasks.clone(),
-            stop: ended.clone(),
-        };
-        tasks.spawn(acceptor.run_accept_loop(self.endpoint));
-        tasks.spawn(ended.clone().run_until_cancelled_owned(host.clone().run_credential_sweep()));
-        let monitor = HealthMonitor {
-            host: host.clone(),
-            tls: self.public_tls.subscribe(),
-            http: self.http_settings.address.clone(),
-            redis: self.redis.as_ref().map(|(_, redis)| redis.address.clone()),
-        };
-        tasks.spawn(ended.clone().run_until_cancelled_owned(monitor.run_health_checks()));
-        if let Some((listener, settings)) = self.redis {
-            let frontend = RedisFrontend::new(host.clone(), settings, tasks.clone(), ended.clone());
-            tasks.spawn(redis::serve(Arc::new(frontend), listener));
-        }
-        let web = HttpFrontend::new(
-            host.clone(),
-            self.http_settings,
-            http_tasks.tasks.clone(),
-            http_tasks.stop.clone(),
-        );
-        http_tasks.tasks.spawn(http::serve(web, self.http, self.public_tls.subscribe()));
-        tasks.spawn(run_periodic_disk_check(host.clone(), self.membership_file, ended.clone()));
-        let reading = host.clone();
-        let stop = ended.clone();
-        tasks.spawn(async move {
-            stop.run_until_cancelled(reading.forward_read_results(self.reads)).await
-        });
-        let reporting = host.clone();
-        let stop = ended.clone();
-        tasks.spawn(async move { stop.run_until_cancelled(reporting.run_load_reporter()).await });
-        tasks.spawn(ended.clone().run_until_cancelled_owned(host.clone().run_inbox()));
-        tasks.spawn(ended.clone().run_until_cancelled_owned(host.clone().run_computations()));
-        let submitting = host.clone();
-        let stop = ended.clone();
-        tasks.spawn(
-            async move { stop.run_until_cancelled(submitting.submit_store_commands()).await },
-        );
-        let timing = host.clone();
-        let ended = ended.clone();
-        tasks.spawn(async move { timing.run_node_timer(ended).await });
-        let completions = self.store.completions;
-        let completing = tasks.spawn(async move { host.forward_write_results(completions).await });
-        (completing, self.store.thread)
-    }
-}
-
-/// Runs every link to a peer, until a newer link replaces it or the node stops.
-async fn run_peer_links(
-    host: Arc<Host>,
-    joiner: Arc<Joiner>,
-    mut links: mpsc::UnboundedReceiver<Arc<Link>>,
-    endpoint: Endpoint,
-    tasks: TaskTracker,
-    ended: CancellationToken,
-) {
-    let redials = Arc::new(Semaphore::new(CONCURRENT_REDIALS_MAX));
-    while let Some(Some(link)) = ended.run_until_cancelled(links.recv()).await {
-        let redials = redials.clone();
-        let joiner = joiner.clone();
-        let endpoint = endpoint.clone();
-        let ended = ended.clone();
-        let host = host.clone();
-        tasks.spawn(async move {
-            let make_hello = |name: &str| host.build_peer_hello(name);
-            // Biased: stopping comes first.
-            tokio::select! {
-                biased;
-                () = ended.cancelled() => {}
-                () = link.wait_until_replaced() => {}
-                () = host.stop_if_rejected_as_clone(&link) => {}
-                () = link.maintain_connection(endpoint, &redials, make_hello, |peer| {
-                    host.check_expiry_and_revocation(peer)
-                }) => {}
-                () = joiner.fetch_config_on_removal(&host, &link) => {}
-            }
-        });
-    }
-}
-
 /// Waits for the stop signal, and then for the requests in progress to complete. Also returns the deadline
 /// for sending their responses.
-async fn await_stop_and_drain(host: &Host, stop: &StopHandle) -> (ExitReason, Instant) {
+async fn await_stop_and_drain(hosts: &[Arc<Host>], stop: &StopHandle) -> (ExitReason, Instant) {
     // Biased: a failed store stops the node immediately.
     tokio::select! {
         biased;
-        () = host.failed.cancelled() => {
+        () = hosts[0].failed.cancelled() => {
             return (ExitReason::Forced, Instant::now() + REQUESTS_TIMEOUT_AFTER_GRACE);
         }
         () = stop.gracefully.cancelled() => {}
     }
-    let rejects_at = host.begin_graceful_stop();
+    let grace_ends = hosts.iter().map(|host| host.begin_graceful_stop());
+    let rejects_at = grace_ends.max().expect("a node has a shard");
     let deadline =
         (Instant::now() + REQUESTS_TIMEOUT).max(rejects_at + REQUESTS_TIMEOUT_AFTER_GRACE);
-    let reason = drain(host, stop, rejects_at, deadline).await;
+    let reason = drain(hosts, stop, rejects_at, deadline).await;
     (reason, deadline.min(Instant::now() + REQUESTS_TIMEOUT))
 }
 
 /// Serves until `rejects_at`, and then waits until `deadline` for the requests in progress.
 async fn drain(
-    host: &Host,
+    hosts: &[Arc<Host>],
     stop: &StopHandle,
     rejects_at: Instant,
     deadline: Instant,
 ) -> ExitReason {
+    let in_flight = || hosts.iter().map(|host| host.requests_in_flight()).sum::<usize>();
     tracing::info!(
-        in_flight = host.requests_in_flight(),
+        in_flight = in_flight(),
         grace_seconds = (rejects_at - Instant::now()).as_secs_f32().ceil(),
         "stopping; send a second signal to exit immediately"
     );
@@ -636,12 +495,12 @@ async fn drain(
     // and send their requests elsewhere.
     tokio::select! {
         biased;
-        () = host.failed.cancelled() => return ExitReason::Forced,
+        () = hosts[0].failed.cancelled() => return ExitReason::Forced,
         () = stop.now.cancelled() => return ExitReason::Forced,
         () = sleep_until(rejects_at) => {}
     }
     let drained = async {
-        while host.requests_in_flight() != 0 {
+        while in_flight() != 0 {
             sleep(Duration::from_millis(5)).await;
         }
         // Give the sockets time to send the last responses.
@@ -649,36 +508,12 @@ async fn drain(
     };
     tokio::select! {
         biased;
-        () = host.failed.cancelled() => ExitReason::Forced,
+        () = hosts[0].failed.cancelled() => ExitReason::Forced,
         () = stop.now.cancelled() => ExitReason::Forced,
         drained = timeout_at(deadline, drained) => match drained {
             Ok(()) => ExitReason::Graceful,
             Err(_) => ExitReason::Forced,
         },
-    }
-}
-
-async fn run_periodic_disk_check(
-    host: Arc<Host>,
-    mut membership_file: MembershipFile,
-    ended: CancellationToken,
-) {
-    let clock = host.clock;
-    while !ended.is_cancelled() {
-        let host = host.clone();
-        // Check the disk on a blocking thread, so that a hanging disk cannot stall requests.
-        let check = spawn_blocking(move || {
-            host.report_host_status_to_node(host.check_disk_and_compact_if_due());
-            if let Some(others) = host.peer_addresses() {
-                membership_file.save(&others);
-            }
-            membership_file
-        });
-        let Some(Ok(checked)) = ended.run_until_cancelled(check).await else {
-            return;
-        };
-        membership_file = checked;
-        ended.run_until_cancelled(clock.sleep_until_next_tick(DISK_CHECK_INTERVAL)).await;
     }
 }
 

@@ -20,7 +20,7 @@ use quorate_model::{
         stale_record_quarantine::{self, QUARANTINE_PREFIX},
     },
 };
-use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Ring};
+use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Ring, ShardCount};
 use quorate_runtime::cluster::pending_members::JoinResponse;
 use quorate_store::{DiskEngine, Engine as _, SyncMode};
 use quorate_wire::QuarantineReason;
@@ -28,7 +28,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::bootstrap::{adopt_join_response, check_initial_members};
 use crate::{
-    config::{NodeConfig, error::ServeError, files::write_durably},
+    config::{NodeConfig, error::ServeError, files::write_durably, shard_directory},
     host::split_brain::{BootstrapInfo, EarlierClusterClaim, SelfEvictionReason},
     quic::join::Joiner,
     simulated_network::partition::PartitionSimulator,
@@ -138,6 +138,7 @@ pub(super) fn recover_from_split_brain(
         })?;
         // From here on, the second cluster can no longer be kept.
         write_toml(&file, &claim)?;
+        mark_further_shards(dir)?;
         switch_cluster(config, engine, join_response, now_ms)?;
     }
     finish_recovery(dir, &file, keeps_cluster)
@@ -160,7 +161,33 @@ pub(super) fn recover_from_wrong_members(
     }
     let join_response = joiner.join_via_any_member(true)?;
     check_initial_members(config, joiner.credentials.identity().cluster, &join_response)?;
+    mark_further_shards(&config.data_dir)?;
     switch_cluster(config, engine, join_response, now_ms)?;
+    finish_recovery(&config.data_dir, &file, false)
+}
+
+/// Makes the further shards follow the first into its new cluster, even those that the node does not run now.
+fn mark_further_shards(data_dir: &Path) -> Result<(), ServeError> {
+    let all = ShardCount::MAX.iter().skip(1).map(|shard| shard_directory(data_dir, shard));
+    all.filter(|dir| dir.exists()).try_for_each(|dir| {
+        let file = dir.join(WRONG_MEMBERS_MARKER_FILE);
+        write_durably(&file, b"the first shard has changed its cluster", 0o600)
+            .map_err(|error| ServeError::io(&file, error))
+    })
+}
+
+/// Moves a further shard into the cluster of `join_response`, if the first shard has changed its cluster.
+pub(super) fn follow_first_shard(
+    config: &NodeConfig,
+    engine: &mut DiskEngine,
+    join_response: &JoinResponse,
+    now_ms: u64,
+) -> Result<(), ServeError> {
+    let file = config.data_dir.join(WRONG_MEMBERS_MARKER_FILE);
+    if read_if_exists(&file)?.is_none() {
+        return Ok(());
+    }
+    switch_cluster(config, engine, join_response.clone(), now_ms)?;
     finish_recovery(&config.data_dir, &file, false)
 }
 

@@ -104,6 +104,18 @@ pub enum ServeError {
         /// The settings in which the configuration differs from the stored ring.
         differences: Vec<String>,
     },
+    /// The node would run fewer shards than the ring has.
+    #[error(
+        "shards = {setting}, but the ring needs {needed} shards on every node; nothing was changed. Set \
+         shards = {needed}. To use fewer, first change the ring with `quorate ring stage shards {setting}`, \
+         and wait until that change is complete"
+    )]
+    TooFewShards {
+        /// The setting `shards`.
+        setting: u8,
+        /// The number of shards in the ring.
+        needed: u8,
+    },
     /// The configuration lists other initial members than the running cluster had.
     #[error("{0}")]
     WrongInitialMembers(String),
@@ -220,6 +232,19 @@ pub enum ServeError {
         /// The error.
         source: io::Error,
     },
+    /// The port of a further shard is in use.
+    #[error(
+        "cannot listen on {address}: {source}. With shards = {shards}, a node needs {shards} consecutive UDP \
+         ports from `listen` upwards: stop the process that uses this one, or change `listen`"
+    )]
+    BindShard {
+        /// The address.
+        address: String,
+        /// The setting `shards`.
+        shards: u8,
+        /// The error.
+        source: io::Error,
+    },
     /// The limit of open files is too low.
     #[error(
         "this process may open {limit} files, but a node needs {needed}: raise the limit \
@@ -234,8 +259,8 @@ pub enum ServeError {
     /// The limit of processes, which counts threads too, is too low.
     #[error(
         "a node needs at least {needed} threads, but this process cannot start that many ({source}): raise \
-         the limit of processes to 256 or more (`ulimit -u`, TasksMax= of a systemd unit, --pids-limit of a \
-         container, podPidsLimit of a kubelet)"
+         the limit of processes to 256 per shard (`ulimit -u`, TasksMax= of a systemd unit, --pids-limit of \
+         a container, podPidsLimit of a kubelet)"
     )]
     ThreadLimitTooLow {
         /// The number of threads that a node needs.
@@ -289,6 +314,7 @@ impl ServeError {
         match self {
             Self::Config(_)
             | Self::NoCluster { .. }
+            | Self::TooFewShards { .. }
             | Self::Tls(_)
             | Self::Open(
                 OpenError::EngineMismatch { .. }
@@ -313,6 +339,7 @@ impl ServeError {
             | Self::Store { .. }
             | Self::CorruptStore { .. }
             | Self::Bind { .. }
+            | Self::BindShard { .. }
             | Self::FileLimitTooLow { .. }
             | Self::ThreadLimitTooLow { .. }
             | Self::Start(_)

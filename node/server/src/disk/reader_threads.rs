@@ -27,6 +27,7 @@ use bytes::Bytes;
 use quorate_model::storage::{Command, Completion};
 use tokio::{sync::mpsc, time::sleep};
 
+use crate::os::shard_threads::thread_name;
 use crate::{
     memory::pool::{ByteLease, BytePool},
     os::process_stats::voluntary_context_switches,
@@ -253,7 +254,7 @@ impl ReaderPool {
 
     fn start_thread(self: &Arc<Self>) {
         let pool = self.clone();
-        let builder = thread::Builder::new().name("reader".to_owned());
+        let builder = thread::Builder::new().name(thread_name("reader"));
         if let Err(error) = builder.spawn(move || pool.run_reader_thread()) {
             tracing::debug!(%error, "cannot start another reader thread");
             let mut state = self.lock_state();

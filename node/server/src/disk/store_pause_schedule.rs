@@ -1,7 +1,8 @@
 //! Decides when a node may pause its store to reclaim space.
 //!
 //! A quorum tolerates one paused replica, but not two. Members therefore take turns based on the cluster
-//! time. This needs no messages, and a member that is down delays no other.
+//! time. This needs no messages, and a member that is down delays no other. A shard shares its keys only with
+//! the same shard of other nodes, so it takes turns only with those.
 
 use quorate_ring::{NodeId, Ring};
 
@@ -17,7 +18,7 @@ pub(crate) fn is_turn_to_pause_store(ring: &Ring, me: NodeId, time_ms: u64) -> b
     let Some(own) = ring.member(me) else {
         return true;
     };
-    let members = ring.members_in_site(&own.site);
+    let members = ring.members_in_site(&own.site).filter(|member| member.shard == own.shard);
     let turns = members.clone().count().min(TURNS_PER_CYCLE_MAX) as u64;
     let place = members.take_while(|member| member.id != me).count() as u64;
     turns == 1

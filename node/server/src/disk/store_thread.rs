@@ -21,6 +21,7 @@ use quorate_store::{
 use tokio::sync::mpsc;
 
 use super::watchdog::Watchdog;
+use crate::os::shard_threads::thread_name;
 
 /// How many batches of finished writes may wait in the channel from the store's thread to the node.
 const QUEUED_WRITE_RESULTS_MAX: usize = 64;
@@ -54,7 +55,7 @@ pub(crate) fn start(
     let (done, completions) = mpsc::channel(QUEUED_WRITE_RESULTS_MAX);
     let reader = engine.reader();
     let engine = TimedEngine { engine, sync_latency, watchdog };
-    let thread = thread::Builder::new().name("store".to_owned()).spawn(move || {
+    let thread = thread::Builder::new().name(thread_name("store")).spawn(move || {
         let mut worker = CommitWorker::new(engine, durability);
         // Ignore a send error: the receiver is dropped only during shutdown.
         quorate_store::run(&mut worker, &received, |group| {

@@ -71,7 +71,8 @@ impl Host {
     /// Replaces this node's local revocation list, which applies in addition to the cluster's.
     pub(crate) fn set_revoked_tokens(&self, ids: BTreeSet<CredentialId>) {
         let new = Arc::new(ids);
-        let old = self.revoked_tokens.swap(new.clone());
+        let old = self.revoked_tokens.load_full();
+        self.all_shards().for_each(|shard| shard.revoked_tokens.store(new.clone()));
         for id in new.symmetric_difference(&old) {
             let action = if new.contains(id) { "revoke" } else { "reinstate" };
             tracing::info!(target: AUDIT_LOG_TARGET, credential = id.to_string(), action, "revoked_tokens");

@@ -1,12 +1,17 @@
 //! Samples the node's state for the gauges at each metrics scrape.
 
+use std::sync::Arc;
+
 use quorate_gossip::{Instant, MemberState};
 use quorate_ring::NodeId;
 use quorate_wire::NodeState;
 
 use super::Host;
 use crate::{
-    observe::metrics::{ClusterGaugeSnapshot, GaugeSnapshot, health::health_metrics_text},
+    observe::metrics::{
+        ClusterGaugeSnapshot, GaugeSnapshot, health::health_metrics_text,
+        text_format::merge_shard_texts,
+    },
     os::process_stats,
     view::cluster_health::ClusterHealth,
 };
@@ -83,7 +88,22 @@ impl Host {
         health_metrics_text(&self.name, &status, &health)
     }
 
-    pub(crate) fn metrics_text(&self) -> String {
+    /// Returns the metrics of the process and its shards. A shard that waits to be staged has none.
+    pub(crate) fn metrics_text(self: &Arc<Self>) -> String {
+        let shards = self.all_shards().enumerate();
+        let active =
+            shards.filter(|(_, shard)| shard.is_first_shard() || !shard.is_unstaged_or_removed());
+        let mut texts: Vec<_> =
+            active.map(|(number, shard)| (number, shard.own_metrics_text())).collect();
+        let text = match self.all_shards().nth(1) {
+            Some(_) => merge_shard_texts(&texts),
+            None => texts.swap_remove(0).1,
+        };
+        // The final comment lets a script tell that the response is complete.
+        process_stats::metrics_text() + &text + "# EOF\n"
+    }
+
+    fn own_metrics_text(&self) -> String {
         // The members ignore such a node, so it cannot tell how they are.
         let is_outsider = self.is_unstaged_or_removed();
         let snapshot = {
@@ -119,10 +139,6 @@ impl Host {
         };
         self.update_cluster_gauges();
         self.metrics.set_connection_gauges(&self.connections);
-        // The final comment lets a script tell that the response is complete.
-        process_stats::metrics_text()
-            + &self.health_metrics(is_outsider)
-            + &self.metrics.encode(&snapshot)
-            + "# EOF\n"
+        self.health_metrics(is_outsider) + &self.metrics.encode(&snapshot)
     }
 }

@@ -55,8 +55,10 @@ impl HealthMonitor {
         let mut log = HealthChangeLogger::default();
         loop {
             let mut observed = self.disk_health_conditions();
-            observed.extend(self.node_certificate_warnings());
-            observed.extend(self.frontend_certificate_warnings());
+            if self.host.is_first_shard() {
+                observed.extend(self.node_certificate_warnings());
+                observed.extend(self.frontend_certificate_warnings());
+            }
             observed.extend(self.host.split_brain_health_warning());
             log.log_condition_changes(&self.host.apply_inputs_and_send_outputs(|inner, now| {
                 inner.node.update_host_health(now, observed);
@@ -263,9 +265,10 @@ impl HealthChangeLogger {
 impl Host {
     /// Returns a condition under which this node cannot serve clients, if it has one. Conditions of the
     /// host take precedence over the node's membership.
-    pub(crate) fn critical_condition(&self) -> Option<NodeCondition> {
-        let all = self.lock_state().node.state_view().health_conditions();
-        all.into_iter().find(|condition| condition.critical)
+    pub(crate) fn critical_condition(self: &Arc<Self>) -> Option<NodeCondition> {
+        let conditions =
+            |shard: Arc<Self>| shard.lock_state().node.state_view().health_conditions();
+        self.serving_shards().flat_map(conditions).find(|condition| condition.critical)
     }
 }
 

@@ -9,9 +9,16 @@ use quorate_runtime::cluster::{has_formed, pending_members::JoinResponse};
 use super::{Host, split_brain::SelfEvictionReason};
 use crate::config::error::join_advice;
 
+/// The only setting of the initial ring that an operator changes later.
+pub(crate) const SHARDS_SETTING: &str = "shards";
+
 /// Names the settings in which two initial rings differ. Ignores addresses, because they may change.
 pub(crate) fn ring_differences(ours: &Ring, theirs: &Ring) -> Vec<String> {
     let mut differences = Vec::new();
+    if ours.shards() != theirs.shards() {
+        differences.push(SHARDS_SETTING.to_owned());
+    }
+    let (ours, theirs) = (ours.by_node(), theirs.by_node());
     if ours.partitions() != theirs.partitions() {
         differences.push("cluster.partitions".to_owned());
     }
@@ -49,9 +56,9 @@ pub(crate) fn describe_mismatch(
     if differences.is_empty() {
         return None;
     }
-    let mut names: Vec<_> = initial.members().iter().map(|member| member.name.as_str()).collect();
+    let mut names: Vec<_> = initial.nodes().map(|member| member.name.as_str()).collect();
     names.sort_unstable();
-    let advice = join_advice(&current.ring.members().iter().find(|it| it.name != name)?.address);
+    let advice = join_advice(&current.ring.nodes().find(|it| it.name != name)?.address);
     Some(format!(
         "the running cluster was created by {}, and the configuration of {name} differs in: \
          {differences}. The cluster's ring is unchanged. {advice}",
@@ -72,10 +79,10 @@ impl Host {
         if has_formed(&own) {
             return false;
         }
-        let Some(reason) = describe_mismatch(&self.name, &own.ring, response) else {
+        let Some(reason) = describe_mismatch(self.node_name(), &own.ring, response) else {
             return false;
         };
-        let is_member = is_current_member(&self.name, response);
+        let is_member = is_current_member(self.node_name(), response);
         self.stop_with_self_eviction(SelfEvictionReason::WrongInitialMembers { reason, is_member });
         true
     }

@@ -42,8 +42,8 @@ const FREE_BYTES_MIN_FOR_HUGE_PAGES: usize = 256 << 20;
 /// time. Finally, the numbers of idle HTTP `connections` and of waiters are capped.
 pub(crate) fn spawn_memory_monitor(
     budget: usize,
-    pools: [Arc<BytePool>; 3],
-    connections: Arc<ConnectionRegistry>,
+    pools: Vec<Arc<BytePool>>,
+    connections: Vec<Arc<ConnectionRegistry>>,
 ) -> io::Result<()> {
     let large = budget - (budget / 3).min(1 << 30);
     let critical = budget - (budget / 4).min(512 << 20);
@@ -76,15 +76,18 @@ pub(crate) fn spawn_memory_monitor(
             }
             if bytes > critical {
                 blocked.get_or_insert_with(|| {
-                    pools.each_ref().map(|pool| {
+                    let block = |pool: &Arc<BytePool>| {
                         pool.reserve_without_waiting(pool.max() - LOW_MEMORY_POOL_BYTES)
-                    })
+                    };
+                    pools.iter().map(block).collect::<Vec<_>>()
                 });
             } else {
                 blocked = None;
             }
             let is_short = bytes > budget - budget / 32;
-            connections.set_short_of_memory(is_short);
+            for registry in &connections {
+                registry.set_short_of_memory(is_short);
+            }
             let pause = Duration::from_millis(
                 (critical.saturating_sub(bytes) / ASSUMED_GROWTH_BYTES_PER_MS) as u64,
             );

@@ -1,6 +1,7 @@
 //! Relays broadcasts between the nodes' Redis front ends, bypassing the state machine.
 //!
-//! A broadcast is sent once to each reachable peer, without acknowledgement or retry.
+//! A broadcast is sent once to each reachable peer, without acknowledgement or retry. The first shards of
+//! the nodes carry all broadcasts.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -51,7 +52,7 @@ impl Host {
     /// Sends a small broadcast to all peers. It does not wait behind published messages.
     pub(crate) fn broadcast(&self, payload: Bytes) {
         let message = Message::Redis { note: payload };
-        for (_, link) in self.peer_links() {
+        for (_, link) in self.links_to_other_nodes() {
             link.send(TrafficClass::Data, &message, &self.metrics);
         }
     }
@@ -60,7 +61,7 @@ impl Host {
     /// peer that is unreachable, or whose queue stays full, misses messages until it has caught up.
     pub(crate) async fn publish_to_peers(&self, payload: Bytes) {
         let message = Message::Redis { note: payload };
-        for (peer, link) in self.peer_links() {
+        for (peer, link) in self.links_to_other_nodes() {
             let max_wait = || {
                 if self.lock_state().node.state_view().unreachable_members().contains(&peer) {
                     return Duration::ZERO;
@@ -69,6 +70,13 @@ impl Host {
             };
             link.send_pubsub_message(&message, max_wait, &self.metrics).await;
         }
+    }
+
+    /// Must be called on the first shard.
+    fn links_to_other_nodes(&self) -> Vec<(NodeId, Arc<Link>)> {
+        let mut links = self.peer_links();
+        links.retain(|(_, link)| link.leads_to_first_shard());
+        links
     }
 
     pub(super) fn peer_links(&self) -> Vec<(NodeId, Arc<Link>)> {

@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
-use quorate_ring::{Member, NodeId};
+use quorate_core::node::StateView;
+use quorate_ring::{Member, NodeId, Shard};
 use quorate_runtime::{cluster::buckets::Bucket, message::ClientProtocol};
 use quorate_wire::BucketInfo;
 
 use super::Host;
 
-/// The stage of a node's life cycle.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The stage of a shard's life cycle. A node is at the greatest stage of its shards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LifecycleStage {
-    Starting,
     Ready,
+    Starting,
     /// The node is being drained or stopped, but serves requests until its grace period ends.
     Draining,
     /// The grace period has ended.
@@ -23,17 +24,33 @@ pub(crate) enum LifecycleStage {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ServiceStatus {
     pub(crate) stage: LifecycleStage,
-    /// The number of members of the ring.
+    /// The number of nodes in the ring.
     pub(crate) members: usize,
-    /// The number of reachable members, including this node.
+    /// The number of reachable nodes, including this one.
     pub(crate) reachable: usize,
 }
 
+/// Returns the nodes whose first shard is unreachable. `view` must be that of a first shard.
+fn unreachable_nodes(view: StateView<'_>) -> impl Iterator<Item = &Member> {
+    let unreachable = view.unreachable_members();
+    view.ring_for_reads().nodes().filter(move |node| unreachable.contains(&node.id))
+}
+
 impl Host {
-    pub(crate) fn service_status(&self) -> ServiceStatus {
+    pub(crate) fn service_status(self: &Arc<Self>) -> ServiceStatus {
+        let stages = self.serving_shards().map(|shard| shard.lifecycle_stage());
+        let stage = stages.max().unwrap_or(LifecycleStage::Starting);
+        let first = self.first_shard();
+        let inner = first.lock_state();
+        let view = inner.node.state_view();
+        let members = view.ring_for_reads().node_count();
+        ServiceStatus { stage, members, reachable: members - unreachable_nodes(view).count() }
+    }
+
+    fn lifecycle_stage(&self) -> LifecycleStage {
         let inner = self.lock_state();
         let view = inner.node.state_view();
-        let stage = if view.is_ready() {
+        if view.is_ready() {
             LifecycleStage::Ready
         } else if view.is_drain_grace_period_over(self.clock.now()) {
             LifecycleStage::Drained
@@ -41,24 +58,20 @@ impl Host {
             LifecycleStage::Draining
         } else {
             LifecycleStage::Starting
-        };
-        ServiceStatus {
-            stage,
-            members: view.ring_member_count(),
-            reachable: view.ring_member_count() - view.unreachable_members().len(),
         }
     }
 
-    /// Returns the number of members among which this node needs a majority, and the names of the unreachable
-    /// ones. Only the local site counts if it can operate alone; otherwise all members do.
-    pub(crate) fn member_reachability(&self) -> (usize, Vec<String>) {
-        let inner = self.lock_state();
+    /// Returns the number of nodes among which this node needs a majority, and the names of the unreachable
+    /// ones. Only the local site counts if it can operate alone; otherwise all nodes do.
+    pub(crate) fn member_reachability(self: &Arc<Self>) -> (usize, Vec<String>) {
+        let first = self.first_shard();
+        let inner = first.lock_state();
         let view = inner.node.state_view();
         let needed = view.members_for_serving_majority();
-        let unreachable = view.unreachable_members().into_iter().filter(|id| needed.contains(id));
-        let mut names: Vec<_> = unreachable.map(|id| view.node_name(id)).collect();
+        let unreachable = unreachable_nodes(view).filter(|node| needed.contains(&node.id));
+        let mut names: Vec<_> = unreachable.map(|node| node.name.clone()).collect();
         names.sort_unstable();
-        (needed.len(), names)
+        (view.ring_for_reads().shards().whole_nodes(needed.len()), names)
     }
 
     /// Returns whether this node can read or write most keys in one of these buckets. `None` if none exists.
@@ -98,10 +111,12 @@ impl Host {
         peers
     }
 
-    /// The trusted members of the ring, each with the HTTP address that it has last sent to this node.
+    /// The trusted nodes of the ring, each with the HTTP address that it has last sent to this node.
     pub(crate) fn http_addresses(&self) -> Vec<(Member, Option<String>)> {
         let mut members = self.lock_state().node.state_view().http_addresses();
-        members.retain(|(member, _)| self.is_member_with_valid_cert(&member.name));
+        members.retain(|(member, _)| {
+            member.shard == Shard::FIRST && self.is_member_with_valid_cert(&member.name)
+        });
         members
     }
 

@@ -8,18 +8,15 @@ use std::{
 };
 
 use quorate_ring::NodeId;
-use quorate_runtime::{
-    cluster::{
-        double_bootstrap::{EarlierClusterReporterKind, detect_double_bootstrap},
-        has_formed,
-    },
-    message::Principal,
+use quorate_runtime::cluster::{
+    double_bootstrap::{EarlierClusterReporterKind, detect_double_bootstrap},
+    has_formed,
 };
 use quorate_wire::{ConditionKind, NodeCondition, PeerHello};
 use serde::{Deserialize, Serialize};
 
 use super::Host;
-use crate::net::peer_link::Link;
+use crate::{access::user::User, net::peer_link::Link};
 
 /// How long after bootstrap a cluster counts as young. An earlier cluster would connect within seconds.
 const NEW_CLUSTER_AGE_MAX: Duration = Duration::from_mins(10);
@@ -120,16 +117,17 @@ impl Host {
 
     /// Returns true if `hello` claims that this node belongs to an earlier cluster. The node then stops if
     /// its cluster is young or has one member, or if `caller` is an initial member of it. Otherwise, or after
-    /// `--keep-cluster`, it only raises a warning.
+    /// `--keep-cluster`, it only raises a warning. The first shard decides for the node.
     pub(crate) fn detect_second_cluster(
         &self,
-        caller: &Principal,
+        name: &str,
+        caller: &User,
         from: SocketAddr,
         hello: &PeerHello,
     ) -> bool {
         let me = self.lock_state().node.state_view().own_data_directory_id();
         let config = self.cluster_config();
-        let Principal { name, credential, .. } = caller;
+        let credential = caller.principal.credential;
         let id = NodeId::from_name(name);
         let expected = hello.expected_directory;
         let Some(kind) = expected.and_then(|uuid| detect_double_bootstrap(&config, me, id, uuid))
@@ -138,11 +136,13 @@ impl Host {
         };
         // Different names can have the same id.
         let is_initial_member = kind == EarlierClusterReporterKind::InitialMember
-            && config.member(id).is_some_and(|member| member.name == *name);
+            && config.member(id).is_some_and(|member| member.name == name);
         let is_young = self.process.is_newly_bootstrapped(self.clock.now().wall_ms);
         let is_alone = config.voters.len() == 1;
         let witness = format!("node {name:?} (certificate {credential}) at {from}");
-        if !self.process.bootstrap_info.keeps_cluster && (is_initial_member || is_young || is_alone)
+        if self.is_first_shard()
+            && !self.process.bootstrap_info.keeps_cluster
+            && (is_initial_member || is_young || is_alone)
         {
             self.stop_with_self_eviction(SelfEvictionReason::SecondCluster(EarlierClusterClaim {
                 witness,

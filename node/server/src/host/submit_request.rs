@@ -62,7 +62,8 @@ impl Drop for PendingResponse {
 }
 
 impl Host {
-    /// Passes the node a request that did not come over QUIC. A write without an operation id gets one.
+    /// Passes a request that did not come over QUIC to the local shard that suits it. A write without an
+    /// operation id gets one.
     pub(crate) fn submit_request(
         self: &Arc<Self>,
         request: Request,
@@ -79,7 +80,8 @@ impl Host {
         from: &Principal,
     ) -> PendingResponse {
         let write = self.op_ids.assign_op_id(&mut request, || self.cluster_time_ms());
-        let id = self.new_request_id();
+        let host = self.shard_for_request(&request);
+        let id = host.new_request_id();
         let (channel, receiver) = oneshot::channel();
         let submission = SubmittedRequest {
             id,
@@ -90,17 +92,19 @@ impl Host {
             trace_parent: traces::current_parent_span(),
             channel,
         };
-        let mut queue = self.inbox.lock_queue();
+        let mut queue = host.inbox.lock_queue();
         if queue.is_closed {
             drop(queue);
-            self.start_submitted_requests(vec![submission]);
+            host.start_submitted_requests(vec![submission]);
         } else {
             queue.submissions.push(submission);
-            if queue.submissions.len() == 1 {
-                self.inbox.not_empty.notify_one();
+            let is_first = queue.submissions.len() == 1;
+            drop(queue);
+            if is_first {
+                host.inbox.not_empty.notify_one();
             }
         }
-        PendingResponse { host: self.clone(), id, receiver, write }
+        PendingResponse { host, id, receiver, write }
     }
 
     /// Passes the submitted requests to the node. Never returns.

@@ -75,7 +75,7 @@ pub(super) async fn get_cluster_status(State(web): HttpState, headers: HeaderMap
     let health = ClusterHealth::assess(&reply, layout, change.as_deref());
     Ok(Json(view::to_json_value(StatusBody {
         status: StatusView::new(&reply, &health),
-        responded_by: &web.host.name,
+        responded_by: web.host.node_name(),
     })))
 }
 
@@ -107,9 +107,9 @@ pub(super) async fn get_node_addresses(
     // Hide remote addresses from a plaintext caller, which would expose its token and be rejected.
     let may_leave_host = transport == TransportSecurity::Tls
         || web.settings.plaintext == PlaintextPolicy::FromAnywhere;
-    let members = web.host.http_addresses().into_iter();
+    let members = web.host.first_shard().http_addresses().into_iter();
     let nodes = members.filter_map(|(member, advertised)| {
-        let http = if member.name == web.host.name {
+        let http = if member.name == web.host.node_name() {
             web.settings.address.advertised()?
         } else {
             advertised?

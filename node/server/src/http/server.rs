@@ -39,7 +39,6 @@ use crate::{
     config::files::FrontendTls,
     memory::pool::FairSemaphore,
     net::listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_BYTE, accept},
-    observe::audit,
 };
 
 /// How long a keep-alive connection may wait for the next request's headers. This is longer than load
@@ -70,27 +69,26 @@ struct HttpServer {
 
 /// Accepts connections until the node stops.
 pub(super) async fn serve(
-    web: Arc<HttpFrontend>,
-    router: Router,
+    shards: impl Iterator<Item = (Arc<HttpFrontend>, Router)>,
     listener: TcpListener,
     tls: watch::Receiver<FrontendTls>,
 ) {
-    let server = Arc::new(HttpServer {
-        web: web.clone(),
+    let server = |(web, router)| HttpServer {
+        web,
         router: TowerToHyperService::new(router),
-        tls,
+        tls: tls.clone(),
         start_permits: FairSemaphore::new(REQUEST_STARTS_PER_YIELD_MAX),
-    });
-    let next = || accept(&listener, &web.host.connections, PortKind::Http);
-    while let Some((stream, address)) = web.stop.run_until_cancelled(next()).await {
-        server.clone().spawn_connection(stream, address);
-    }
-    // The clients in the backlog have sent their requests. Closing the listener would reset them.
-    let backlog = async {
-        while let Ok((stream, address)) = timeout(Duration::from_millis(1), next()).await {
-            server.clone().spawn_connection(stream, address);
-        }
     };
+    let servers: Vec<_> = shards.map(server).map(Arc::new).collect();
+    let first = &servers[0].web;
+    let accept_one = || async {
+        let server = &servers[first.host.shard_for_connection(PortKind::Http)];
+        let accepted = accept(&listener, &server.web.host.connections, PortKind::Http).await;
+        server.spawn_connection(accepted);
+    };
+    while first.stop.run_until_cancelled(accept_one()).await.is_some() {}
+    // The clients in the backlog have sent their requests. Closing the listener would reset them.
+    let backlog = async { while timeout(Duration::from_millis(1), accept_one()).await.is_ok() {} };
     let _ = timeout(ACCEPT_BACKLOG_DRAIN_TIMEOUT, backlog).await;
 }
 
@@ -110,16 +108,17 @@ fn deep_copy_uri_and_headers(request: &mut Request<Incoming>) {
 }
 
 impl HttpServer {
-    fn spawn_connection(self: Arc<Self>, stream: TcpStream, address: SocketAddr) {
-        let handle = self.web.host.connections.register_connection(PortKind::Http, address);
-        self.web.tasks.clone().spawn(audit::with_remote_address(address, async move {
+    fn spawn_connection(self: &Arc<Self>, accepted: (TcpStream, SocketAddr)) {
+        let (this, web) = (self.clone(), &self.web);
+        let handle = web.host.connections.register_connection(PortKind::Http, accepted.1);
+        web.host.spawn_connection(&web.tasks, accepted, |stream| async move {
             // Biased: an aborted connection still sends its rejection if it can do so without blocking.
             tokio::select! {
                 biased;
-                () = self.negotiate_and_serve(stream, &handle) => {}
+                () = this.negotiate_and_serve(stream, &handle) => {}
                 () = handle.aborted.cancelled() => {}
             }
-        }));
+        });
     }
 
     async fn negotiate_and_serve(&self, stream: TcpStream, handle: &Arc<ConnectionHandle>) {

@@ -27,6 +27,7 @@ const EVENT_STREAMS_MAX: usize = 32;
 const IN_FLIGHT_REQUEST_SHARE_DIVISOR: usize = 4;
 
 /// The HTTP settings from the node's configuration.
+#[derive(Clone)]
 pub(crate) struct HttpSettings {
     /// The host names that requests may use in their `Host` header.
     pub(crate) allowed_hosts: Vec<String>,
@@ -36,7 +37,7 @@ pub(crate) struct HttpSettings {
     pub(crate) address: ClientFacingAddress,
 }
 
-/// The node, and the limits of its HTTP interface.
+/// A shard, and the limits of the HTTP connections that its threads serve.
 pub(crate) struct HttpFrontend {
     pub(super) host: Arc<Host>,
     pub(super) settings: HttpSettings,

@@ -22,7 +22,7 @@ const FIXED_OVERHEAD_BYTES: usize = 96 * MIB;
 /// The memtables in memory: one is filled, one is written to disk, and compactions keep older ones.
 const MEMTABLE_COUNT: usize = 4;
 
-/// The memory that a node may use, and the share of each of its parts.
+/// The memory that a node or one of its shards may use, and the share of each of its parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MemoryBudget {
     total: usize,
@@ -55,6 +55,25 @@ impl MemoryBudget {
                 engine: EngineKind::Fjall,
             }),
         }
+    }
+
+    /// Returns the budget of each of a node's shards. Fails if it is too small.
+    pub(crate) fn per_shard(self, shards: u8) -> Result<Self, String> {
+        let total = self.total / usize::from(shards);
+        if total < TOTAL_MIN {
+            return Err(format!(
+                "a memory budget of {} is too little for {shards} shards: set memory to at least {}, or \
+                 lower shards",
+                format_size(self.total as u64),
+                format_size(TOTAL_MIN as u64 * u64::from(shards))
+            ));
+        }
+        Ok(Self { total, ..self })
+    }
+
+    /// Reverses [`per_shard`](Self::per_shard).
+    pub(crate) const fn times(self, shards: usize) -> Self {
+        Self { total: self.total * shards, ..self }
     }
 
     /// Returns the same budget, divided for a store with this engine.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
-use quorate_ring::{ClusterVersion, NAME_BYTES_MAX};
+use quorate_ring::{ClusterVersion, NAME_BYTES_MAX, Shard};
 use quorate_wire::{
     DecodeError, ErrorBody, ErrorCode, Frame, FrameError, FrameReader, Hello, HelloError,
     HelloReply, Response, decode_body, frame, frame::kind,
@@ -89,6 +89,10 @@ pub(crate) enum HandshakeError {
     OlderRelease(String, ClusterVersion),
     #[error("the name in the handshake must be at most {NAME_BYTES_MAX} bytes of printable text")]
     InvalidName,
+    #[error(
+        "{0} listens at this address; each shard needs its own port, and the ports must be consecutive"
+    )]
+    OtherShard(String),
     #[error("the first message is not a handshake")]
     NoHello,
     #[error("the peer rejected the connection: {0}")]
@@ -282,7 +286,8 @@ impl FrameStream {
 /// Decodes a hello, and validates its name.
 fn parse_hello(body: &Bytes) -> Result<Hello, HandshakeError> {
     let hello: Hello = decode_body(body)?;
-    if hello.name.len() > NAME_BYTES_MAX || hello.name.contains(needs_escape) {
+    let (node, _) = Shard::split_member_name(&hello.name);
+    if node.len() > NAME_BYTES_MAX || hello.name.contains(needs_escape) {
         return Err(HandshakeError::InvalidName);
     }
     Ok(hello)

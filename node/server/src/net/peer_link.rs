@@ -30,7 +30,7 @@ use quorate_client::{
     tls::{SERVER_NAME, TlsError},
     transport::{CONNECT_STAGGER, ConnectFailure, Resolver, certificate_rejection, close, connect},
 };
-use quorate_ring::{ClusterVersion, Member};
+use quorate_ring::{ClusterVersion, Member, Shard};
 use quorate_runtime::message::{Message, TrafficClass, batch, wire};
 use quorate_wire::{ConnectCause, Hello, PeerHello};
 use tokio::{
@@ -239,6 +239,10 @@ impl Link {
     /// Whether this link leads to the node called `name`.
     pub(crate) fn leads_to_peer_named(&self, name: &str) -> bool {
         self.name == name
+    }
+
+    pub(crate) fn leads_to_first_shard(&self) -> bool {
+        Shard::split_member_name(&self.name).1 == Shard::FIRST
     }
 
     /// Sends a message to the peer. If that is not possible, drops the message and counts the drop.
@@ -498,10 +502,14 @@ impl Link {
             let mut frames = FrameStream::new(recv);
             let mut hello = self.hello.lock().expect("a panic ends the process").clone();
             hello.peer = Some(peer);
-            frames
+            let reply = frames
                 .send_hello(&mut send, &hello, self.cluster)
                 .await
                 .inspect_err(|_| self.detect_removal_notice(&connection))?;
+            // The certificate does not tell the shards of a node apart.
+            if reply.node != self.name {
+                return Err(HandshakeError::OtherShard(reply.node).into());
+            }
             Ok((connection, (send, frames)))
         };
         let timed_out = async {

@@ -15,7 +15,7 @@ mod op_label;
 mod reads;
 mod register;
 mod responses;
-mod text_format;
+pub(crate) mod text_format;
 
 use std::{
     array,

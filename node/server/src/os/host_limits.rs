@@ -10,15 +10,15 @@ use socket2::SockRef;
 
 use crate::config::error::ServeError;
 
-/// The threads that a node needs besides those that serve requests: for the storage engine, reads, the log
+/// The threads that a shard needs besides those that serve requests: for the storage engine, reads, the log
 /// and name lookups.
 const HELPER_THREADS: usize = 30;
 /// With smaller socket buffers, bursts such as imports lose packets.
 const UDP_BUFFER_BYTES_MIN: usize = 4 << 20;
 
 /// Fails unless the process can start all threads of a node. Libraries would abort the process instead.
-pub(crate) fn check_thread_limit(serving_threads: usize) -> Result<(), ServeError> {
-    let needed = serving_threads + HELPER_THREADS;
+pub(crate) fn check_thread_limit(serving_threads: usize, shards: u8) -> Result<(), ServeError> {
+    let needed = (serving_threads + HELPER_THREADS) * usize::from(shards);
     // Several limits apply, and other processes share them, so only an attempt can tell.
     let gate = RwLock::new(());
     thread::scope(|scope| {

@@ -12,25 +12,25 @@ use nix::{
 
 use crate::config::error::ServeError;
 
-/// The lowest acceptable limit of open files. Below it, the store or HTTP would run out under load.
+/// The lowest acceptable limit of open files, per shard. Below it, the store or HTTP would run out under load.
 const OPEN_FILES_MIN: u64 = 1_024;
 
 /// Clock ticks per second, the unit of CPU times in `/proc/self/stat`. The kernel's interface fixes
 /// this value.
 const TICKS_PER_SECOND: u64 = 100;
 
-/// Raises the limit of open files to its hard limit, and returns it. Fails if that is too low,
-/// because the store cannot continue if it cannot open one of its tables.
-pub(crate) fn raise_open_file_limit() -> Result<u64, ServeError> {
+/// Raises the limit of open files to its hard limit, and returns one shard's part. Fails if that is too
+/// low, because the store cannot continue if it cannot open one of its tables.
+pub(crate) fn raise_open_file_limit(shards: u8) -> Result<u64, ServeError> {
     let limits = getrlimit(Resource::RLIMIT_NOFILE);
     let (soft, hard) = limits.map_err(|error| ServeError::Start(error.into()))?;
     let raised = soft < hard && setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok();
     let limit = if raised { hard } else { soft };
-    if limit < OPEN_FILES_MIN {
-        let needed = OPEN_FILES_MIN;
+    let needed = OPEN_FILES_MIN * u64::from(shards);
+    if limit < needed {
         return Err(ServeError::FileLimitTooLow { limit, needed });
     }
-    Ok(limit)
+    Ok(limit / u64::from(shards))
 }
 
 /// The metrics in the text format of Prometheus.

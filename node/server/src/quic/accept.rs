@@ -13,6 +13,7 @@ use quorate_client::{
     tls::{Alpn, Credentials, TlsError, peer_identity},
     transport::{self, close},
 };
+use quorate_model::format_gate;
 use quorate_ring::{ClusterVersion, DEFAULT_SITE_NAME, NodeId};
 use quorate_runtime::message::Principal;
 use quorate_wire::{FrameReader, Hello, HelloReply, Limit};
@@ -52,6 +53,7 @@ const PEER_STREAMS_MAX: u32 = 8;
 /// An admin who has revoked itself keeps its connection for this time, to learn which nodes have confirmed.
 /// The node rejects its new requests meanwhile.
 const SELF_REVOCATION_GRACE: Duration = Duration::from_secs(3);
+const OLD_CLIENT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the QUIC settings for accepted connections. Each begins with the smallest window, because a
 /// window cannot be taken back once it is granted.
@@ -261,31 +263,29 @@ impl QuicAcceptor {
         user: &Arc<User>,
         handle: &ConnectionHandle,
     ) -> Result<(), AcceptError> {
-        let id = NodeId::from_name(&user.principal.name);
         let (hello, (send, control)) =
             self.accept_hello(connection, self.host.cluster_config().version).await?;
         if hello.is_join_request {
-            let response = join::on_join_request(&self.host, &user.principal, send, control);
+            let response = join::on_join_request(&self.host, user, send, control);
             let result = timeout(2 * HANDSHAKE_TIMEOUT, response).await;
             return result.unwrap_or(Ok(())).map_err(AcceptError::Handshake);
         }
-        let name = &user.principal.name;
+        let name = user.member_name(&hello.name);
+        let id = NodeId::from_name(name);
         let peer = hello.peer.as_ref();
         let from = canonical_address(connection.remote_address());
-        if peer.is_some_and(|peer| self.host.detect_second_cluster(&user.principal, from, peer)) {
+        if peer.is_some_and(|peer| self.host.detect_second_cluster(name, user, from, peer)) {
             self.reject_peer(connection, id);
             return Err(AcceptError::EarlierCluster);
         }
         let link = self.host.find_peer_link(id);
-        let Some(link) =
-            link.filter(|link| link.leads_to_peer_named(&user.principal.name) && id != self.me)
-        else {
+        let Some(link) = link.filter(|link| link.leads_to_peer_named(name) && id != self.me) else {
             self.reject_peer(connection, id);
             // Do not audit this: a joining node dials every second, and its join requests are audited.
             if self.host.is_peer_join_pending(id) {
                 return Ok(());
             }
-            return Err(AcceptError::NotAMember(user.principal.name.clone()));
+            return Err(AcceptError::NotAMember(name.to_owned()));
         };
         let admit = self.peer_processes.admit_peer_process(
             &self.host,
@@ -394,7 +394,13 @@ impl QuicAcceptor {
             self.host.metrics.count_rejected(Limit::Connections);
             connection.close(quic_close_code(close::HELLO), full.to_string().as_bytes());
         })?;
-        let (_, (send, frames)) = self.accept_hello(connection, ClusterVersion::OLDEST).await?;
+        let is_sharded = self.host.has_ring_with_shards();
+        let oldest =
+            if is_sharded { format_gate::SHARDS.min_version() } else { ClusterVersion::OLDEST };
+        let (hello, (send, frames)) = self.accept_hello(connection, oldest).await?;
+        if !format_gate::SHARDS.is_enabled_at_version(ClusterVersion::new(hello.proto_max)) {
+            self.tasks.spawn(close_when_sharded(self.host.clone(), connection.clone()));
+        }
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(CLIENT_STREAMS_MAX));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
         let pool = self
@@ -481,6 +487,18 @@ impl QuicAcceptor {
         });
         send_queue
     }
+}
+
+/// Disconnects a client that cannot decode a ring with shards, once there is one. When it reconnects, the
+/// handshake tells it to upgrade.
+async fn close_when_sharded(host: Arc<Host>, connection: Connection) {
+    while !host.has_ring_with_shards() {
+        if timeout(OLD_CLIENT_CHECK_INTERVAL, connection.closed()).await.is_ok() {
+            return;
+        }
+    }
+    connection
+        .close(quic_close_code(close::HELLO), b"the cluster has shards now; upgrade this client");
 }
 
 /// Closes the whole connection if a stream did not contain valid frames.

@@ -159,7 +159,8 @@ impl DuplicatePeerDetector {
             FrameStream::new(recv).send_hello(&mut send, &hello, host.cluster).await.ok()?;
         connection
             .close(quic_close_code(close::SHUTDOWN), b"only checking that this node still runs");
-        Some(PeerProcess {
+        // After a change of ports, another shard of the same node may listen at the old address.
+        (reply.node == name).then(|| PeerProcess {
             process: reply.process,
             address: canonical_address(connection.remote_address()),
         })

@@ -26,7 +26,7 @@ use quorate_client::{
 use quorate_ring::{Member, NodeId, RingEpoch};
 use quorate_runtime::{
     cluster::pending_members::{JoinResponse, MemberRecord},
-    message::{Principal, wire::kind},
+    message::wire::kind,
 };
 use quorate_wire::{ErrorBody, ErrorCode, Hello, Response, decode_body, frame};
 use serde::{Deserialize, Serialize};
@@ -34,7 +34,6 @@ use tokio::{
     runtime::Builder,
     time::{Instant, sleep, timeout, timeout_at},
 };
-use tokio_util::sync::CancellationToken;
 
 use crate::{
     access::user::User,
@@ -96,6 +95,12 @@ struct JoinerStatusReport {
     /// The epoch of the node's configuration, if that lists the node as a member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     member_in_epoch: Option<RingEpoch>,
+}
+
+/// The member that has responded to a request to join.
+struct Responder {
+    name: String,
+    certificate: User,
 }
 
 /// Why a request to join failed.
@@ -190,7 +195,7 @@ impl Joiner {
             while let Ok(Some(response)) = timeout_at(deadline, pending.next()).await {
                 match response {
                     Ok((from, join_response)) => {
-                        responded(NodeId::from_name(&from.principal.name), join_response);
+                        responded(NodeId::from_name(&from.name), join_response);
                     }
                     Err((address, error)) if error.is_permanent(false) => {
                         rejected(format!("{address}: {error}"));
@@ -265,7 +270,7 @@ impl Joiner {
         credentials: &Credentials,
         address: &str,
         status: JoinerStatusReport,
-    ) -> Result<(User, JoinResponse), JoinError> {
+    ) -> Result<(Responder, JoinResponse), JoinError> {
         // A slow lookup must not use up the time for the handshake.
         let resolved = Resolver::system().wait_for_address(address).await;
         resolved.map_err(ConnectFailure::Dns)?;
@@ -302,7 +307,7 @@ impl Joiner {
         credentials: &Credentials,
         address: &str,
         status: JoinerStatusReport,
-    ) -> Result<(User, JoinResponse), JoinError> {
+    ) -> Result<(Responder, JoinResponse), JoinError> {
         // This connection has its own socket, so check here whether a simulated network partition blocks it.
         if let (Some(partition), Ok(address)) = (&self.partition, address.parse())
             && partition.is_cut_off_from(address)
@@ -312,7 +317,7 @@ impl Joiner {
         let endpoint = self.open_endpoint()?;
         let dial = credentials.client_config(Alpn::Peer, None)?;
         let connection = connect(&endpoint, &dial, address).await?;
-        let member = User::from_connection(&connection)?;
+        let certificate = User::from_connection(&connection)?;
         let (mut send, recv) = connection.open_bi().await?;
         let mut frames = FrameStream::new(recv);
         let cluster = credentials.identity().cluster;
@@ -322,7 +327,7 @@ impl Joiner {
         if let Some(rejection) = certificate_rejection(&connection) {
             return Err(rejection.into());
         }
-        exchange?;
+        let name = certificate.member_name(&exchange?.node).to_owned();
         let states_default_weight = self.states_default_weight;
         let member_record = MemberRecord { states_default_weight, ..MemberRecord::from(&self.me) };
         let request = JoinRequest { member: member_record, status };
@@ -331,7 +336,9 @@ impl Joiner {
         connection.close(quic_close_code(close::SHUTDOWN), b"done");
         endpoint.wait_idle().await;
         match response.kind {
-            kind::JOIN_RESPONSE => Ok((member, decode_body(&response.body)?)),
+            kind::JOIN_RESPONSE => {
+                Ok((Responder { name, certificate }, decode_body(&response.body)?))
+            }
             frame::kind::ERROR => Err(JoinError::Rejected(decode_body(&response.body)?)),
             _ => Err(JoinError::Handshake(HandshakeError::NoHello)),
         }
@@ -344,24 +351,20 @@ impl Joiner {
     /// - The node has no connection to any other node, and needs their present addresses.
     /// - No other node connects to this one. They may use an outdated address, which this node
     ///   corrects when it learns of it.
-    pub(crate) async fn resend_join_periodically(
-        self: Arc<Self>,
-        host: Arc<Host>,
-        ended: CancellationToken,
-    ) {
-        let turns = self.seed_addresses.iter().cycle();
-        for address in turns {
-            let pause = sleep(JOIN_RESEND_INTERVAL);
-            if ended.run_until_cancelled(pause).await.is_none() {
-                return;
-            }
+    pub(crate) async fn resend_join_periodically(self: Arc<Self>, host: Arc<Host>) {
+        // A further shard starts without a request of its own, and cannot be staged before it has sent one.
+        let mut is_known = host.is_first_shard() || host.epoch_if_member().is_some();
+        let mut first_pauses = (1..).map(|attempt: u32| JOIN_RETRY_INTERVAL * attempt / 2);
+        for address in self.seed_addresses.iter().cycle() {
+            let pause = first_pauses.next().filter(|_| !is_known).unwrap_or(JOIN_RESEND_INTERVAL);
+            sleep(pause.min(JOIN_RESEND_INTERVAL)).await;
             if !host.has_yet_to_join_ring()
                 && host.has_outbound_connection()
                 && host.has_inbound_connection()
             {
                 continue;
             }
-            self.resend_join(&host, address, |_| true).await;
+            is_known |= self.resend_join(&host, address, |_| true).await;
         }
     }
 
@@ -378,7 +381,7 @@ impl Joiner {
             let (address, status) = (&this.seed_addresses[at], JoinerStatusReport::default());
             let response = this.request_join(&host.credentials(), address, status).await;
             response.is_ok_and(|(from, response)| {
-                host.check_expiry_and_revocation(&from).is_ok()
+                host.check_expiry_and_revocation(&from.certificate).is_ok()
                     && host.stop_if_initial_members_differ(&response)
             })
         };
@@ -407,15 +410,22 @@ impl Joiner {
     }
 
     /// Repeats the request to join, and passes the response to the node if its sender's name `is_expected`.
-    async fn resend_join(&self, host: &Host, address: &str, is_expected: impl Fn(&str) -> bool) {
+    /// Returns true if it has done so.
+    async fn resend_join(
+        &self,
+        host: &Host,
+        address: &str,
+        is_expected: impl Fn(&str) -> bool,
+    ) -> bool {
         let status =
             JoinerStatusReport { unopenable: None, member_in_epoch: host.epoch_if_member() };
         // The certificates may have been reloaded since the start.
         match self.request_join(&host.credentials(), address, status).await {
             Ok((from, join_response)) => {
-                match (host.check_expiry_and_revocation(&from), &from.principal.name) {
+                match (host.check_expiry_and_revocation(&from.certificate), &from.name) {
                     (Ok(()), name) if is_expected(name) => {
                         host.on_join_response(NodeId::from_name(name), &join_response);
+                        return true;
                     }
                     (Ok(()), name) => {
                         tracing::warn!(%address, name, "an unexpected node responded to the join request");
@@ -429,16 +439,18 @@ impl Joiner {
                 tracing::info!(%address, %error, "this node cannot be announced to the member");
             }
         }
+        false
     }
 }
 
-/// Handles another node's join request. `applicant` comes from that node's certificate.
+/// Handles another node's join request.
 pub(crate) async fn on_join_request(
     host: &Host,
-    applicant: &Principal,
+    certificate: &User,
     mut send: SendStream,
     mut frames: FrameStream,
 ) -> Result<(), HandshakeError> {
+    let applicant = &certificate.principal;
     let name = applicant.name.as_str();
     let request = frames.receive_one().await?;
     if request.kind != kind::JOIN {
@@ -450,7 +462,7 @@ pub(crate) async fn on_join_request(
         .to_ring_member()
         .map_err(|error| ErrorBody::new(ErrorCode::InvalidArgument, error.to_string()));
     let response = member.and_then(|member| {
-        if member.name == name {
+        if member.name == certificate.member_name(&member.name) {
             member_in_epoch.map_or(Ok(()), |epoch| host.check_shares_history(&member, epoch))?;
             host.check_members_can_reach(&member)?;
             host.check_address_is_free(&member)?;

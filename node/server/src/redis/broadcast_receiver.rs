@@ -34,10 +34,10 @@ pub(super) fn start_receiving(frontend: &Arc<RedisFrontend>) {
                 drop(arrived.send((message, pool.reserve_without_waiting(size))));
             }
             Some(Broadcast::ClaimTurn { key, turn }) => {
-                frontend.key_queues.contention.on_peer_claim(from, key, turn);
+                frontend.key_queues.tables.for_key(key).contention.on_peer_claim(from, key, turn);
             }
             Some(Broadcast::ReleaseTurn { key }) => {
-                frontend.key_queues.contention.on_peer_release(from, key);
+                frontend.key_queues.tables.for_key(key).contention.on_peer_release(from, key);
             }
             None => drop(frontend.host.metrics.undecodable_messages.inc()),
         }

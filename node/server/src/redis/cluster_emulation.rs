@@ -48,12 +48,12 @@ fn serving_nodes(frontend: &RedisFrontend) -> Result<Vec<ServingNode>, Reply> {
             is_me: false,
         })
     };
-    let peers = frontend.host.peers_serving_redis().into_iter();
+    let peers = frontend.host.first_shard().peers_serving_redis().into_iter();
     let mut nodes: Vec<_> = peers.filter_map(peer).collect();
     let own = &frontend.readiness.address;
     match frontend.readiness.check_can_serve_any_database() {
         Ok(()) => nodes.push(ServingNode {
-            id: redis_node_id(frontend, &frontend.host.name),
+            id: redis_node_id(frontend, frontend.host.node_name()),
             host: own.host.clone(),
             port: own.bound.port(),
             is_me: true,
@@ -103,7 +103,7 @@ pub(super) fn on_cluster(frontend: &RedisFrontend, args: &[Bytes]) -> Result<Rep
             let count = serving_nodes(frontend).map_or(0, |nodes| nodes.len());
             Ok(Reply::bulk_text(cluster_info(count, epoch)))
         }
-        (b"myid", []) => Ok(Reply::bulk_text(redis_node_id(frontend, &frontend.host.name))),
+        (b"myid", []) => Ok(Reply::bulk_text(redis_node_id(frontend, frontend.host.node_name()))),
         (b"keyslot", [key]) => Ok(Reply::from_count(hash_slot(key))),
         _ => Err(Reply::error(
             "only CLUSTER INFO, KEYSLOT, MYID, NODES, SHARDS and SLOTS are supported; use the \

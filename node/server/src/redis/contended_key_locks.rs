@@ -75,6 +75,12 @@ struct PeerLockClaims {
     changed: Arc<Notify>,
 }
 
+/// Returns the hash by which nodes name a key in their claims.
+pub(super) fn hash_key(bucket: &str, name: &Name) -> u64 {
+    let parts = [bucket.as_bytes(), &name.key, &name.sort].into_iter();
+    parts.fold(0, |seed, part| xxh3_64_with_seed(part, seed))
+}
+
 impl AdvisoryLocks {
     /// Returns a table without claims. `send` sends a broadcast to all other nodes.
     pub(super) fn new(send: impl Fn(Broadcast) + Send + Sync + 'static) -> Self {
@@ -88,19 +94,8 @@ impl AdvisoryLocks {
     }
 
     /// Returns the contender for a key. `tiebreak` is a random number.
-    pub(super) fn lock_handle_for_key(
-        &self,
-        bucket: &str,
-        name: &Name,
-        tiebreak: u64,
-    ) -> KeyLockHandle<'_> {
-        let parts = [bucket.as_bytes(), &name.key, &name.sort].into_iter();
-        KeyLockHandle {
-            contention: self,
-            key: parts.fold(0, |seed, part| xxh3_64_with_seed(part, seed)),
-            tiebreak,
-            turn: None,
-        }
+    pub(super) const fn lock_handle_for_key(&self, key: u64, tiebreak: u64) -> KeyLockHandle<'_> {
+        KeyLockHandle { contention: self, key, tiebreak, turn: None }
     }
 
     /// Records the claim of another node. It replaces that node's earlier claim.
@@ -248,7 +243,7 @@ mod tests {
         }
 
         fn contender(&self, tiebreak: u64) -> KeyLockHandle<'_> {
-            self.1.lock_handle_for_key("redis", &"k".into(), tiebreak)
+            self.1.lock_handle_for_key(hash_key("redis", &"k".into()), tiebreak)
         }
 
         /// Delivers this node's broadcasts, and returns their number.

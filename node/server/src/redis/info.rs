@@ -59,7 +59,7 @@ fn server_section(frontend: &RedisFrontend, text: &mut InfoText) {
     text.write_field("redis_mode", "standalone");
     text.write_field("server_name", "quorate");
     text.write_field("quorate_version", env!("CARGO_PKG_VERSION"));
-    text.write_field("node", &frontend.host.name);
+    text.write_field("node", frontend.host.node_name());
     text.write_field("os", std::env::consts::OS);
     text.write_field("arch_bits", usize::BITS);
     text.write_field("process_id", std::process::id());
@@ -70,11 +70,12 @@ fn server_section(frontend: &RedisFrontend, text: &mut InfoText) {
 }
 
 fn clients_section(frontend: &RedisFrontend, text: &mut InfoText) {
-    let most = frontend.host.connections.limits.max_for_port(PortKind::Redis);
-    text.write_field(
-        "connected_clients",
-        frontend.host.connections.authenticated_count(PortKind::Redis),
-    );
+    let (mut connected, mut most) = (0, 0);
+    for shard in frontend.host.serving_shards() {
+        connected += shard.connections.authenticated_count(PortKind::Redis);
+        most += shard.connections.limits.max_for_port(PortKind::Redis);
+    }
+    text.write_field("connected_clients", connected);
     text.write_field("maxclients", most);
     text.write_field("blocked_clients", frontend.stats.blocked.load(Relaxed));
 }
@@ -90,7 +91,7 @@ fn memory_section(frontend: &RedisFrontend, text: &mut InfoText) {
     // The data is on disk, so memory does not limit it, and no key is ever evicted.
     text.write_field("maxmemory", 0);
     text.write_field("maxmemory_policy", "noeviction");
-    text.write_field("memory_budget", frontend.host.buffers.budget.total());
+    text.write_field("memory_budget", frontend.host.node_budget().total());
 }
 
 fn persistence_section(frontend: &RedisFrontend, text: &mut InfoText) {

@@ -3,10 +3,11 @@
 //! A queue has a task of its own. But the queues that a command on many keys opens share a task, so that
 //! their requests reach the inbox together.
 
+mod key_tables;
 mod read_admission;
 
 use std::{
-    collections::{BTreeMap, HashMap, hash_map},
+    collections::{BTreeMap, hash_map},
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
@@ -37,9 +38,10 @@ use tokio::{
 };
 use tokio_util::task::TaskTracker;
 
+pub(super) use self::key_tables::KeyTables;
 use super::{
     caller_identity::RedisCaller,
-    contended_key_locks::{AdvisoryLocks, KeyAccessKind},
+    contended_key_locks::{KeyAccessKind, hash_key},
     reply_queue::{RepliesWithMemoryLease, into_single_reply},
     script_limits::{
         CommandResourceLimiter, SlowScriptPermit, cpu_deadline, try_reserve_reply_memory,
@@ -154,7 +156,7 @@ pub(super) fn unexpected_response() -> Reply {
     Reply::error("unexpected response from the node")
 }
 
-/// The queues of Redis commands for each key, and a cache of the recently used databases.
+/// Runs the queues that the connections of one shard have opened, and caches the recently used databases.
 pub(super) struct KeyQueues {
     host: Arc<Host>,
     tasks: TaskTracker,
@@ -168,13 +170,11 @@ pub(super) struct KeyQueues {
     /// The memory for the values that the queues decode and write. It is not part of the response pool,
     /// because a queue holds a response while it waits for this memory.
     value_pool: Arc<BytePool>,
-    pub(super) contention: AdvisoryLocks,
+    pub(super) tables: Arc<KeyTables>,
     inner: Mutex<QueueTable>,
 }
 
 struct QueueTable {
-    /// For each key that has a task: the submitted Redis commands that the task has not taken yet.
-    submissions: HashMap<BucketAndKey, Vec<AtomicCommandGroup<ReplySender>>>,
     /// The databases, each with the epoch of the configuration for which it is valid.
     databases: BTreeMap<u32, (u64, Arc<Database>)>,
     env: CommandEnv,
@@ -184,23 +184,22 @@ impl KeyQueues {
     pub(super) fn new(
         host: Arc<Host>,
         tasks: TaskTracker,
+        tables: Arc<KeyTables>,
         bucket_names: Vec<String>,
         seed: u64,
     ) -> Self {
-        let relay = host.clone();
         Self {
             request_permits: FairSemaphore::new(
                 host.buffers.budget.state_machine_memory_limits().requests_max / 3,
             ),
             overdraw_permits: FairSemaphore::new(OVERDRAWING_READS_MAX),
             value_pool: BytePool::new(host.buffers.budget.redis_value_bytes()),
-            contention: AdvisoryLocks::new(move |broadcast| relay.broadcast(broadcast.encode())),
+            tables,
             quotas: CommandResourceLimiter::new(host.clone()),
             host,
             tasks,
             bucket_names,
             inner: Mutex::new(QueueTable {
-                submissions: HashMap::new(),
                 databases: BTreeMap::new(),
                 env: CommandEnv::new(seed),
             }),
@@ -352,8 +351,9 @@ impl KeyQueues {
         };
         // Copy the key, so that a long-lived queue does not keep this command's buffer alive.
         let name = Name { key: Bytes::copy_from_slice(&name.key), ..name };
+        let table = self.tables.for_key(hash_key(&database.bucket, &name));
         let queue_key = (Arc::from(&*database.bucket), name, database.id);
-        match self.lock_queue_table().submissions.entry(queue_key) {
+        match table.lock_submissions().entry(queue_key) {
             hash_map::Entry::Occupied(mut jobs) => jobs.get_mut().push(job),
             hash_map::Entry::Vacant(vacant) => {
                 let queue_key = vacant.key().clone();
@@ -446,10 +446,11 @@ impl KeyQueues {
     ) {
         let mut env = CommandEnv::new(self.random_u64());
         let mut response = None;
-        let mut contender =
-            self.contention.lock_handle_for_key(&queue_key.0, &queue_key.1, env.random());
+        let hash = hash_key(&queue_key.0, &queue_key.1);
+        let table = self.tables.for_key(hash);
+        let mut contender = table.contention.lock_handle_for_key(hash, env.random());
         let mut slow: Option<SlowScriptPermit> = None;
-        while let Some(jobs) = self.take_submitted_commands(&queue_key, response.is_none()) {
+        while let Some(jobs) = table.take_submitted_commands(&queue_key, response.is_none()) {
             for job in jobs {
                 env.ttl_ms = job.waiter.ttl_ms;
                 env.value_bytes_max = job.waiter.value_bytes_max;
@@ -531,22 +532,6 @@ impl KeyQueues {
                 None => None,
             };
         }
-    }
-
-    /// Takes the newly submitted Redis commands for a key. Returns `None` if there are none and the
-    /// queue is idle; the key's task must then end.
-    fn take_submitted_commands(
-        &self,
-        queue_key: &BucketAndKey,
-        is_idle: bool,
-    ) -> Option<Vec<AtomicCommandGroup<ReplySender>>> {
-        let mut inner = self.lock_queue_table();
-        let jobs = std::mem::take(inner.submissions.get_mut(queue_key)?);
-        if is_idle && jobs.is_empty() {
-            inner.submissions.remove(queue_key);
-            return None;
-        }
-        Some(jobs)
     }
 
     /// Returns the name of a database's bucket, which need not exist.

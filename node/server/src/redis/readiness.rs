@@ -29,7 +29,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    access::PortKind,
+    access::{ConnectionRegistry, PortKind},
     host::{
         Host,
         service_status::{LifecycleStage, ServiceStatus},
@@ -47,6 +47,7 @@ const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Whether this node is ready for Redis clients.
 pub(super) struct Readiness {
+    /// The node's first shard.
     host: Arc<Host>,
     /// The name of the bucket behind each Redis database.
     buckets: Vec<String>,
@@ -173,6 +174,7 @@ impl Readiness {
     pub(super) async fn accept_unless_drained(
         &self,
         listener: &mut Option<TcpListener>,
+        connections: &ConnectionRegistry,
     ) -> Option<(TcpStream, SocketAddr)> {
         let mut drained = self.is_drained.subscribe();
         loop {
@@ -182,7 +184,7 @@ impl Readiness {
                     biased;
                     _ = drained.wait_for(|is_drained| *is_drained) => {}
                     () = self.stop.cancelled() => return None,
-                    accepted = accept(open, &self.host.connections, PortKind::Redis) => return Some(accepted),
+                    accepted = accept(open, connections, PortKind::Redis) => return Some(accepted),
                 }
             }
             *listener = None;

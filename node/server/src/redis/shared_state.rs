@@ -1,4 +1,6 @@
-//! The state that all Redis connections share.
+//! The state that Redis connections share.
+//!
+//! Each shard has its own limits. Whatever one client can see of another is shared by all shards.
 
 use std::sync::{
     Arc,
@@ -17,9 +19,14 @@ use tokio_util::{
 };
 
 use super::{
-    blocking_pop_waiters::WaitQueues, caller_identity::RedisCaller, key_queues::KeyQueues,
-    pubsub_channels::SubscriptionRegistry, readiness::Readiness, scan_cursors::ScanCursors,
-    scripts::CompiledScripts, stats::Stats,
+    blocking_pop_waiters::WaitQueues,
+    caller_identity::RedisCaller,
+    key_queues::{KeyQueues, KeyTables},
+    pubsub_channels::SubscriptionRegistry,
+    readiness::Readiness,
+    scan_cursors::ScanCursors,
+    scripts::CompiledScripts,
+    stats::Stats,
 };
 use crate::{
     access::{PortKind, plaintext_policy::PlaintextPolicy},
@@ -56,7 +63,7 @@ pub(crate) struct RedisSettings {
     pub(crate) address: ClientFacingAddress,
 }
 
-/// The state that all Redis connections share: the handle of the node, and the limits.
+/// The state that the Redis connections of one shard share.
 pub(crate) struct RedisFrontend {
     pub(super) host: Arc<Host>,
     pub(super) key_queues: Arc<KeyQueues>,
@@ -64,11 +71,11 @@ pub(crate) struct RedisFrontend {
     pub(super) tls: watch::Receiver<FrontendTls>,
     pub(super) tasks: TaskTracker,
     pub(super) stop: CancellationToken,
-    pub(super) cursors: ScanCursors,
+    pub(super) cursors: Arc<ScanCursors>,
     pub(super) readiness: Arc<Readiness>,
-    pub(super) stats: Stats,
-    scripts: Option<CompiledScripts>,
-    pub(super) wait_queues: WaitQueues,
+    pub(super) stats: Arc<Stats>,
+    scripts: Option<Arc<CompiledScripts>>,
+    pub(super) wait_queues: Arc<WaitQueues>,
     /// The memory for the input of stalled connections.
     pub(super) read_ahead_pool: Arc<BytePool>,
     /// Permits for the concurrent steps of multi-key commands; see [`NODE_KEY_COMMANDS_IN_FLIGHT_MAX`].
@@ -79,57 +86,66 @@ pub(crate) struct RedisFrontend {
     pub(super) multi: MultiKeyTransactionPolicy,
     pub(super) pipeline: PipelineOrdering,
     /// `SLOWLOG` hides the requests that have ended up to this time, in Unix milliseconds.
-    pub(super) slowlog_reset_ms: AtomicU64,
-    last_session_id: AtomicU64,
+    pub(super) slowlog_reset_ms: Arc<AtomicU64>,
+    last_session_id: Arc<AtomicU64>,
 }
 
 impl RedisFrontend {
-    pub(crate) fn new(
-        host: Arc<Host>,
-        RedisSettings {
-            tls,
-            buckets,
-            seed,
-            plaintext,
-            multi,
-            pipeline,
-            scripts,
-            address,
-        }: RedisSettings,
-        tasks: TaskTracker,
-        stop: CancellationToken,
-    ) -> Self {
-        let counting = host.clone();
+    /// Returns a front end for each shard of the node whose first shard is `first`.
+    pub(crate) fn for_each_shard(
+        first: &Arc<Host>,
+        settings: &RedisSettings,
+        tasks: &TaskTracker,
+        stop: &CancellationToken,
+    ) -> Vec<Arc<Self>> {
+        let RedisSettings { tls, buckets, seed, address, .. } = settings;
+        let counting = first.clone();
         let on_limit = move |limit| counting.metrics.count_rejected(limit);
-        let readiness = Readiness::new(host.clone(), buckets.clone(), address, stop.clone());
-        Self {
-            channels: Arc::new(SubscriptionRegistry::new(host.buffers.budget, on_limit)),
-            readiness: Arc::new(readiness),
-            stats: Stats::new(seed),
-            scripts: scripts.then(CompiledScripts::new),
-            wait_queues: WaitQueues::new(),
+        let channels = Arc::new(SubscriptionRegistry::new(first.node_budget(), on_limit));
+        let readiness =
+            Readiness::new(first.clone(), buckets.clone(), address.clone(), stop.clone());
+        let readiness = Arc::new(readiness);
+        let stats = Arc::new(Stats::new(*seed));
+        let scripts = settings.scripts.then(|| Arc::new(CompiledScripts::new()));
+        let wait_queues = Arc::new(WaitQueues::new());
+        let cursors = Arc::new(ScanCursors::new());
+        let tables = Arc::new(KeyTables::new(first));
+        let [slowlog_reset_ms, last_session_id] = [0, 0].map(AtomicU64::new).map(Arc::new);
+        let frontend = |(host, number): (Arc<Host>, u64)| Self {
+            channels: channels.clone(),
+            readiness: readiness.clone(),
+            stats: stats.clone(),
+            scripts: scripts.clone(),
+            wait_queues: wait_queues.clone(),
             read_ahead_pool: BytePool::new(host.buffers.budget.redis_pipeline_bytes()),
             step_permits: Semaphore::new(NODE_KEY_COMMANDS_IN_FLIGHT_MAX),
             page_pool: host.buffers.responses.sub_pool(KEY_LISTING_POOL_DIVISOR),
-            plaintext,
-            multi,
-            pipeline,
-            key_queues: Arc::new(KeyQueues::new(host.clone(), tasks.clone(), buckets, seed)),
+            plaintext: settings.plaintext,
+            multi: settings.multi,
+            pipeline: settings.pipeline,
+            key_queues: Arc::new(KeyQueues::new(
+                host.clone(),
+                tasks.clone(),
+                tables.clone(),
+                buckets.clone(),
+                seed ^ number,
+            )),
             host,
-            tls,
-            tasks,
-            stop,
-            cursors: ScanCursors::new(),
-            slowlog_reset_ms: AtomicU64::new(0),
-            last_session_id: AtomicU64::new(0),
-        }
+            tls: tls.clone(),
+            tasks: tasks.clone(),
+            stop: stop.clone(),
+            cursors: cursors.clone(),
+            slowlog_reset_ms: slowlog_reset_ms.clone(),
+            last_session_id: last_session_id.clone(),
+        };
+        first.all_shards().zip(0..).map(frontend).map(Arc::new).collect()
     }
 
     /// Returns the compiled scripts, or an error if the node runs none.
     pub(super) fn script_cache(&self) -> Result<&CompiledScripts, Reply> {
         let message =
             "scripts are switched off by redis_scripts = false in node.toml; nothing was applied";
-        self.scripts.as_ref().ok_or_else(|| Reply::error(message))
+        self.scripts.as_deref().ok_or_else(|| Reply::error(message))
     }
 
     /// The maximum bytes of pending commands, or of their estimated replies, on one connection.

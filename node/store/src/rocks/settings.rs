@@ -166,22 +166,25 @@ fn configure_levels(options: &mut Options, store: DiskOptions) {
     let zstd_level = 1;
     options.set_bottommost_compression_options(-14, zstd_level, 0, 0, true);
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
-    let jobs = i32::try_from(cores).unwrap_or(i32::MAX).clamp(3, 8);
-    options.set_max_background_jobs(jobs);
-    start_compaction_threads(jobs);
+    let cores = i32::try_from(cores).unwrap_or(i32::MAX);
+    let stores = i32::from(store.stores_in_process);
+    options.set_max_background_jobs(cores.clamp(3, 8));
+    start_background_threads(cores.clamp(3, 8 * stores), stores);
 
     // A burst of dirty pages would delay the syncs of the WAL.
     options.set_bytes_per_sync(MIB);
 }
 
-/// Starts the compaction threads, which all databases of the process share, with a lower CPU priority.
+/// Starts the threads that all databases of the process share. Compactions get a lower CPU priority.
 #[expect(clippy::disallowed_methods, reason = "the simulator does not use RocksDB")]
-fn start_compaction_threads(count: i32) {
+fn start_background_threads(compactions: i32, flushes: i32) {
     static STARTED: Once = Once::new();
     // New threads inherit the priority. A temporary thread starts them, because lowering it cannot be undone.
     let start = move || -> Result<(), Box<dyn Error + Send + Sync>> {
+        let mut env = Env::new()?;
+        env.set_high_priority_background_threads(flushes);
         rustix::process::nice(COMPACTION_NICENESS)?;
-        Env::new()?.set_low_priority_background_threads(count);
+        env.set_low_priority_background_threads(compactions);
         Ok(())
     };
     // On other systems, the nice value applies to the whole process.

@@ -17,7 +17,10 @@ use tracing_subscriber::{
     registry::LookupSpan,
 };
 
-use crate::view::escape::{TRUNCATION_MARK, escape_line};
+use crate::{
+    os::shard_threads::current_shard,
+    view::escape::{TRUNCATION_MARK, escape_line},
+};
 
 /// The maximum size of a message or a field, after escaping.
 pub(crate) const FIELD_BYTES_MAX: usize = 2_048;
@@ -41,6 +44,7 @@ impl<'w> FormatFields<'w> for TextFields {
                 name => words.push(format!("{name}={text}")),
             }
         });
+        words.extend(current_shard().map(|shard| format!("shard={shard}")));
         writer.write_str(&words.join(" "))
     }
 }
@@ -58,6 +62,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, TextFields> for Json
         let mut fields =
             JsonFields { members: Vec::new(), target: event.metadata().target().into() };
         event.record(&mut fields);
+        fields.members.extend(current_shard().map(|shard| ("shard", shard.into())));
         writer.write_str("{\"timestamp\":\"")?;
         SystemTime.format_time(&mut writer)?;
         write!(writer, "\",\"level\":\"{}\"", event.metadata().level())?;

@@ -3,7 +3,7 @@
 //! The library writes `OpenMetrics`. Its samples are the same, but its metadata names counters without their
 //! suffix, and has a type `info`.
 
-use std::fmt::Write as _;
+use std::{collections::BTreeMap, fmt::Write as _};
 
 use prometheus_client::{encoding::text, registry::Registry};
 
@@ -32,4 +32,51 @@ pub(super) fn encode_registry(registry: &Registry, unknown: &[&str]) -> String {
         }
     }
     out
+}
+
+/// Merges the encoded metrics of shards, and labels each sample with the number of its shard. The format
+/// requires the samples of a metric to be adjacent.
+pub(crate) fn merge_shard_texts(texts: &[(usize, String)]) -> String {
+    let mut metrics = BTreeMap::<&str, String>::new();
+    for (shard, text) in texts {
+        for metric in text.split("# HELP ").skip(1) {
+            let mut lines = metric.lines();
+            let (help, kind) = (lines.next().unwrap_or_default(), lines.next().unwrap_or_default());
+            let out = metrics.entry(help).or_insert_with(|| format!("# HELP {help}\n{kind}\n"));
+            for line in lines {
+                let _ = if let Some((series, value)) = line.rsplit_once('}') {
+                    let comma = if series.ends_with('{') { "" } else { "," };
+                    writeln!(out, "{series}{comma}shard=\"{shard}\"}}{value}")
+                } else {
+                    let (name, value) = line.split_once(' ').unwrap_or_default();
+                    writeln!(out, "{name}{{shard=\"{shard}\"}} {value}")
+                };
+            }
+        }
+    }
+    metrics.into_values().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn merged_shards_keep_the_samples_of_a_metric_together() {
+        let text = |value| {
+            format!(
+                "# HELP a A.\n# TYPE a gauge\na {value}\n# HELP b B.\n# TYPE b gauge\nb{{x=\"}} y\"}} 7\n"
+            )
+        };
+        let expected = r#"# HELP a A.
+# TYPE a gauge
+a{shard="0"} 1
+a{shard="3"} 2
+# HELP b B.
+# TYPE b gauge
+b{x="} y",shard="0"} 7
+b{x="} y",shard="3"} 7
+"#;
+        assert_eq!(merge_shard_texts(&[(0, text(1)), (3, text(2))]), expected);
+    }
 }

@@ -8,7 +8,9 @@ use std::{sync::Arc, time::Duration};
 use quorate_wire::{ErrorBody, Limit, Request, Response};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{BucketAndKey, KeyQueues, MULTI_KEY_MEMORY_WAIT, ReplySender, node_response_to_result};
+use super::{
+    BucketAndKey, KeyQueues, MULTI_KEY_MEMORY_WAIT, ReplySender, hash_key, node_response_to_result,
+};
 use crate::{
     memory::pool::ALWAYS_GRANTED_LEASE_BYTES,
     net::buffer_pools::{BUDGET_EXEMPT_RESPONSE_BYTES, count_and_build_overload_error},
@@ -102,8 +104,9 @@ impl KeyQueues {
         queue_key: &BucketAndKey,
         predicate: impl Fn(&ReplySender) -> bool,
     ) -> bool {
-        let inner = self.lock_queue_table();
-        let mut later = inner.submissions.get(queue_key).into_iter().flatten();
+        let submissions =
+            self.tables.for_key(hash_key(&queue_key.0, &queue_key.1)).lock_submissions();
+        let mut later = submissions.get(queue_key).into_iter().flatten();
         later.all(|job| predicate(&job.waiter))
     }
 
