@@ -20,7 +20,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use quorate_ring::Ring;
-pub use quorate_ring::{BadCounts, ClusterVersion, Phase, PlacementRule, SiteCounts, Target};
+pub use quorate_ring::{
+    BadCounts, BadShardCount, ClusterVersion, Phase, PlacementRule, ShardCount, SiteCounts, Target,
+};
 pub use quorate_wire::{
     AccessChange, AccessReply, AccessRules, BadCredentialId, BucketInfo, BucketPlacement, BusyKey,
     BusyName, ClusterStatus, CompactionStatus, CopyState, CredentialId, CredentialUse, Explanation,
@@ -293,6 +295,10 @@ impl Admin {
 
     /// Returns the plan for the staged ring changes: which replicas would move between which nodes.
     pub async fn plan(&self) -> Result<RingPlan> {
+        self.plan_by_shard().await.map(RingPlan::by_node)
+    }
+
+    pub(crate) async fn plan_by_shard(&self) -> Result<RingPlan> {
         send_request!(
             self,
             RingRequest::Plan.with_timeout(0),
@@ -318,12 +324,19 @@ impl Admin {
         self.send_ring_request(RingRequest::Abort).await
     }
 
-    /// Returns the phase of the current ring change, and the progress of each member.
+    /// Returns the phase of the current ring change, and the progress of each node.
     pub async fn transfers(&self) -> Result<RingStatus> {
         self.send_ring_request(RingRequest::Transfers).await
     }
 
     pub(crate) async fn send_ring_request(&self, request: RingRequest) -> Result<RingStatus> {
+        self.send_ring_request_by_shard(request).await.map(RingStatus::by_node)
+    }
+
+    pub(crate) async fn send_ring_request_by_shard(
+        &self,
+        request: RingRequest,
+    ) -> Result<RingStatus> {
         let idempotency =
             if request.is_read_only() { Idempotency::Read } else { Idempotency::AtMostOnce };
         send_request!(self, request.with_timeout(0), idempotency, Response::RingChange(ring) => *ring)

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use quorate_ring::{Phase, Ring};
 use quorate_wire::{
     BatchWriteOutcome, BucketInfo, ErrorBody, ErrorCode, FeedReply, GetReply, KeysReply,
-    MaintenanceReply, MaintenanceRequest, QueryReply, Request, Response, Restore, RingRequest,
-    RingStatus, WriteBatchRequest, WriteGuard, WriteReply, WriteRequest, bulk_load::BulkLoad,
+    MaintenanceReply, MaintenanceRequest, QueryReply, Request, Response, Restore, RingPlan,
+    RingRequest, RingStatus, WriteBatchRequest, WriteGuard, WriteReply, WriteRequest,
+    bulk_load::BulkLoad,
 };
 use tokio::{sync::watch, time::Instant};
 
@@ -181,6 +182,16 @@ pub async fn maintenance(client: &Client, request: MaintenanceRequest) -> Result
 /// Sends a request about ring changes. It must not be `Plan`, which has another type of response.
 pub async fn change_ring(client: &Client, request: RingRequest) -> Result<RingStatus> {
     client.admin().send_ring_request(request).await
+}
+
+/// Returns the plan of the staged changes, with a row for each shard.
+pub async fn plan_by_shard(client: &Client) -> Result<RingPlan> {
+    client.admin().plan_by_shard().await
+}
+
+/// Returns the progress of the ring change, with a row for each shard.
+pub async fn transfers_by_shard(client: &Client) -> Result<RingStatus> {
+    client.admin().send_ring_request_by_shard(RingRequest::Transfers).await
 }
 
 /// Returns a channel with the time until which the lock is safely held. It closes when the lock is lost.

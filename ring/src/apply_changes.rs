@@ -46,7 +46,8 @@ pub enum PlanError {
     Partitions(u32),
     /// Several shards are staged for a ring of one node.
     #[error(
-        "a ring of one node has one shard; add nodes, or withdraw the change with quorate ring unstage"
+        "a ring of one node has one shard; first stage the join of another node, or withdraw the \
+         staged changes with quorate ring unstage"
     )]
     ShardsOfSoleNode,
     /// The changes do not lead to a valid ring.

@@ -25,6 +25,7 @@ use crate::{
     rebalance::ReplicaCounts,
     ring::Ring,
     shard::Shard,
+    shared_hosts::shared_host_warnings,
     staged_changes::StagedChanges,
 };
 
@@ -124,6 +125,8 @@ impl ChangePlan {
                 warnings.extend(weight_warnings::explain_shares(&planned, ring, site, replicas));
             }
         }
+        let copies = ring.sites().map(|site| largest_replica_count(ring, site, &used)).max();
+        warnings.extend(shared_host_warnings(ring.members(), copies.unwrap_or(0)));
         warnings.extend(data_loss_warnings(config, &planned.dead));
         let under_replicated = ring.sites().any(|site| is_under_replicated(ring, site, &used));
         Ok(Self {
@@ -140,6 +143,28 @@ impl ChangePlan {
             nodes,
             warnings,
         })
+    }
+
+    /// Returns the id of a member's first shard, which stands for its node in [`by_node`](Self::by_node).
+    #[must_use]
+    pub fn node_of(&self, id: NodeId) -> NodeId {
+        let member = self.ring.member(id).or_else(|| self.old.member(id));
+        member.map_or(id, |member| member.id_of_shard(Shard::FIRST))
+    }
+
+    /// Returns this plan for the rings [by node](Ring::by_node), to be described and never committed. A
+    /// move between two shards of a node has the same `from` and `to`.
+    #[must_use]
+    pub fn by_node(&self) -> Self {
+        let (old, ring) = (self.old.by_node().into_owned(), self.ring.by_node().into_owned());
+        let nodes = Movement::new(&old, &ring, self.buckets.placements_in_use()).nodes;
+        let mut plan = Self { ring, old, nodes, ..self.clone() };
+        // The shards of a dead node follow its first one.
+        plan.dead.dedup_by_key(|id| id.machine());
+        for step in &mut plan.moves {
+            (step.from, step.to) = (self.node_of(step.from), self.node_of(step.to));
+        }
+        plan
     }
 
     /// Returns the [`digest`](Self::digest) of the plan that leads from `old` to `ring`.

@@ -64,6 +64,7 @@ mod placement;
 mod rebalance;
 mod ring;
 mod shard;
+mod shared_hosts;
 mod site_preference_lists;
 mod staged_changes;
 mod token;
@@ -83,6 +84,7 @@ pub use member::{
 pub use partition::{PARTITIONS_MAX, PARTITIONS_MIN, Partition, PartitionCount};
 pub use placement::{BadCounts, DEFAULT_PLACEMENT_NAME, Placement, PlacementRule, SiteCounts};
 pub use ring::{KeyOwnersInSite, Owners, Ring, RingError};
-pub use shard::{SHARDS_MAX, Shard, ShardCount};
+pub use shard::{BadShardCount, SHARDS_MAX, Shard, ShardCount};
+pub use shared_hosts::shared_host_warnings;
 pub use staged_changes::{Change, StagedChanges, Target};
 pub use token::Token;

@@ -7,7 +7,9 @@
 //! The first shard has the name and the address of its node, so a ring with one shard is a ring of nodes.
 //! Shard 3 of `db1` is the member `db1/3`, and listens three ports higher.
 
-use std::fmt;
+use std::{fmt, str::FromStr};
+
+use serde::{Deserialize, Serialize};
 
 use crate::{
     partition::{PARTITIONS_MIN, Partition, PartitionCount},
@@ -49,8 +51,14 @@ impl Shard {
 }
 
 /// The number of shards that each node of a ring has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "u8")]
 pub struct ShardCount(u8);
+
+/// A number of shards that a node cannot have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the number of shards must be 1, 2, 4, 8 or 16")]
+pub struct BadShardCount;
 
 impl ShardCount {
     /// Each node is one member.
@@ -105,6 +113,22 @@ impl ShardCount {
     #[must_use]
     pub const fn is_majority_of_nodes(self, count: usize, all: usize) -> bool {
         self.whole_nodes(all) < 2 * self.whole_nodes(count)
+    }
+}
+
+impl TryFrom<u8> for ShardCount {
+    type Error = BadShardCount;
+
+    fn try_from(count: u8) -> Result<Self, BadShardCount> {
+        Self::new(count).ok_or(BadShardCount)
+    }
+}
+
+impl FromStr for ShardCount {
+    type Err = BadShardCount;
+
+    fn from_str(text: &str) -> Result<Self, BadShardCount> {
+        text.parse().ok().and_then(Self::new).ok_or(BadShardCount)
     }
 }
 

@@ -1,15 +1,20 @@
 //! Nodes with several shards: quorums, witnesses, clocks and ring changes count whole nodes.
 
+use quorate_model::storage::{Command, IoId, Table, stale_record_quarantine};
 use quorate_ring::{Phase, ShardCount, Token};
 use quorate_runtime::effect::observability_event::Event;
 use quorate_sim::{
     Options,
+    oracle::ring_plans::check_plan_against_disks,
     test_cluster::{
         TestCluster,
         admin::{NodeChange, RingResult, commit},
     },
 };
-use quorate_wire::{ErrorCode, RingRequest, StagedChange};
+use quorate_wire::{
+    ErrorCode, MaintenanceReply, MaintenanceRequest, QuarantineReason, Response, RingPlan,
+    RingRequest, StagedChange,
+};
 
 /// Returns nodes that run `running` shards, of which the ring has `initial`. Quorums are sloppy.
 fn sharded_cluster(nodes: usize, running: u8, initial: u8) -> TestCluster {
@@ -145,6 +150,152 @@ fn change_of_shards_needs_running_shards_and_finalized_upgrade() {
     let mut cluster = TestCluster::with_options(Options { upgrades: true, ..options(2) });
     let message = rejection(stage_shards(&mut cluster, 0, 2));
     assert!(message.contains("needs cluster version 4"), "{message}");
+}
+
+fn plan(cluster: &mut TestCluster) -> RingPlan {
+    let response = cluster.request(0, RingRequest::Plan.with_timeout(5_000), 5_000);
+    let Some(Response::Plan(plan)) = response else { panic!("{response:?}") };
+    *plan
+}
+
+fn maintain(cluster: &mut TestCluster, request: MaintenanceRequest) -> MaintenanceReply {
+    let response = cluster.request(1, request.with_timeout(5_000), 5_000);
+    let Some(Response::Maintenance(reply)) = response else { panic!("{response:?}") };
+    reply
+}
+
+#[test]
+fn plan_for_more_shards_moves_data_within_nodes() {
+    let mut options = options(3).with_shards(2, 1);
+    options.limits.tombstone_age = std::time::Duration::from_hours(24);
+    let mut cluster = TestCluster::with_options(options);
+    for key in 0..16 {
+        cluster.put(0, key, None);
+    }
+    cluster.wait(1_000);
+    let before = cluster.world.stored_records();
+    stage_shards(&mut cluster, 0, 2).expect("all nodes run two shards");
+    cluster.wait(2_000);
+    let by_shard = plan(&mut cluster);
+    commit_staged(&mut cluster, 0);
+    cluster.wait_until_settled();
+    cluster.wait(1_000);
+    let after = cluster.world.stored_records();
+    assert_eq!(check_plan_against_disks(&by_shard, &before, &after), Ok(()));
+
+    let plan = by_shard.by_node();
+    assert_eq!((plan.nodes.len(), &plan.warnings), (3, &Vec::new()));
+    assert!(!plan.moves.is_empty() && plan.moves.iter().all(|step| step.from == step.to));
+    for node in &plan.nodes {
+        assert_eq!((node.before, node.bytes_before), (node.after, node.bytes_after));
+        assert_eq!(node.bytes_in, plan.bytes.map(|all| all / 3));
+    }
+}
+
+#[test]
+fn plan_tells_sole_node_with_company_to_use_its_shards() {
+    let mut cluster =
+        TestCluster::with_options(Options { spare: 1, ..options(1) }.with_shards(2, 1));
+    cluster.wait(2_000);
+    assert!(rejection(stage_shards(&mut cluster, 0, 2)).contains("first stage the join"));
+    cluster.stage(0, &[(NodeChange::Join, 1)]);
+    let advises = |plan: RingPlan| plan.warnings.concat().contains("quorate ring stage shards 2");
+    assert!(advises(plan(&mut cluster)));
+    stage_shards(&mut cluster, 0, 2).expect("both nodes run two shards");
+    assert!(!advises(plan(&mut cluster)));
+}
+
+#[test]
+fn ring_changes_name_whole_nodes() {
+    let mut cluster = sharded_cluster(4, 2, 2);
+    let mut stage = |change| cluster.ring_request(0, RingRequest::Stage(change));
+    let message = rejection(stage(StagedChange::Leave { node: "n2/1".to_owned() }));
+    assert!(message.starts_with("n2/1 is a shard") && message.ends_with("n2"), "{message}");
+    stage(StagedChange::Leave { node: "n2".to_owned() }).expect("n2 is a member");
+    cluster.world.crash(3, None);
+    cluster.world.stop_shard(6);
+    cluster.wait(15_000);
+    let mut warnings = plan(&mut cluster).warnings;
+    warnings.retain(|warning| warning.contains("is down"));
+    let starts: Vec<_> = warnings.iter().filter_map(|it| it.split(':').next()).collect();
+    assert_eq!(starts, ["shard 1 of n3 is down", "n4 is down"]);
+}
+
+#[test]
+fn maintenance_covers_all_shards_and_reports_nodes() {
+    let mut cluster = sharded_cluster(4, 2, 2);
+    let drain = |on| MaintenanceRequest::Drain { node: "n3".to_owned(), on };
+    maintain(&mut cluster, drain(true));
+    let processes = cluster.world.processes.iter();
+    let draining = processes.filter(|process| {
+        process.machine.as_ref().is_some_and(|node| node.state_view().status().draining)
+    });
+    assert_eq!(draining.map(|process| &process.name).collect::<Vec<_>>(), ["n3", "n3/1"]);
+    maintain(&mut cluster, drain(false));
+
+    let request = MaintenanceRequest::Repair { bucket: None, start: false };
+    let MaintenanceReply::Repair(report) = maintain(&mut cluster, request) else { panic!() };
+    assert_eq!(report.pairs.len(), 6, "{report:?}");
+
+    cluster.world.crash(3, None);
+    cluster.wait(8_000);
+    for key in 0..16 {
+        cluster.put(0, key, None);
+    }
+    cluster.wait(500);
+    let MaintenanceReply::Hints(hints) = maintain(&mut cluster, MaintenanceRequest::Hints) else {
+        panic!()
+    };
+    let stored = cluster.world.processes.iter().map(|it| it.disk.keys(Table::Hints).len() as u64);
+    assert_eq!(hints.kept.iter().map(|row| row.count).sum::<u64>(), stored.sum::<u64>());
+    assert!((1..=3).contains(&hints.kept.len()) && hints.kept.iter().all(|row| row.owner == "n4"));
+    assert_eq!(hints.silent, ["n4"]);
+
+    maintain(&mut cluster, MaintenanceRequest::Scrub { start: true });
+    cluster.wait(2_000);
+    let request = MaintenanceRequest::Scrub { start: false };
+    let MaintenanceReply::Scrub(rows) = maintain(&mut cluster, request) else { panic!() };
+    let rows: Vec<_> = rows.iter().map(|row| (&*row.node, row.silent, row.fulfilled)).collect();
+    assert_eq!(rows, [("n1", false, 1), ("n2", false, 1), ("n3", false, 1), ("n4", true, 0)]);
+}
+
+#[test]
+fn quarantine_of_a_node_spans_its_shards() {
+    let mut cluster = sharded_cluster(3, 2, 2);
+    cluster.fill_bucket(0, "b", 3, 20);
+    cluster.wait(1_000);
+    let mut quarantined = Vec::new();
+    for shard in cluster.world.options.shards_of(0) {
+        let disk = &mut cluster.world.processes[shard].disk;
+        let (key, record) = disk.readable(Table::Objects).remove(0);
+        let why = QuarantineReason::LostWrites;
+        let mut writes = stale_record_quarantine::move_to_quarantine_writes(
+            why,
+            1,
+            Table::Objects,
+            &key,
+            &record,
+        );
+        writes.truncate(1);
+        quarantined.push(writes[0].key().clone());
+        disk.commit_now(Command::Write { io_id: IoId(0), writes });
+    }
+    let list = |cluster: &mut TestCluster| {
+        let (mut ids, mut after) = (Vec::new(), None);
+        loop {
+            let request = MaintenanceRequest::Quarantine { node: "n1".to_owned(), after };
+            let MaintenanceReply::Quarantine(page) = maintain(cluster, request) else { panic!() };
+            ids.extend(page.rows.into_iter().map(|row| row.id));
+            after = page.next;
+            if after.is_none() {
+                return ids;
+            }
+        }
+    };
+    assert_eq!(list(&mut cluster), quarantined);
+    let discard = MaintenanceRequest::Discard { node: "n1".to_owned(), ids: quarantined };
+    assert_eq!(maintain(&mut cluster, discard), MaintenanceReply::Discard(2));
+    assert!(list(&mut cluster).is_empty());
 }
 
 /// Restarts a node, and returns whether its next write has a dot with the uuid of its data directory.

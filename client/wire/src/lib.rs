@@ -33,6 +33,7 @@
 pub mod access;
 pub mod bucket;
 pub mod bulk_load;
+pub mod by_node;
 mod capped_list;
 pub mod codec;
 mod content_type;

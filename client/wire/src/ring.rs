@@ -101,9 +101,7 @@ pub enum StagedChange {
         /// The new replication factor or placement.
         target: quorate_ring::Target,
     },
-    /// Sets the number of shards of every node. The server runs only one, so this has no encoding yet.
-    #[doc(hidden)]
-    #[serde(skip)]
+    /// Sets the number of shards of every node. Each node must already run at least that many.
     Shards {
         /// The new number of shards.
         count: quorate_ring::ShardCount,

@@ -20,7 +20,11 @@ use quorate_model::{
     versions::ContextMacKey,
 };
 use quorate_ring::{ClusterConfig, ClusterVersion, Member, NodeId, NodeUuid, Phase, Ring, Token};
-use quorate_wire::{Cause, ConditionKind, ErrorBody, ErrorCode, Limit, NodeCondition, record_name};
+use quorate_wire::{
+    Cause, ConditionKind, ErrorBody, ErrorCode, Limit, NodeCondition,
+    by_node::{into_node_names, node_of},
+    record_name,
+};
 
 use crate::{
     cluster::{
@@ -37,6 +41,7 @@ use crate::{
         outbox::Outbox,
     },
     message::{Message, Overwrite, RpcId},
+    progress_meter::token_to_millionths,
 };
 
 pub(crate) mod address_book;
@@ -500,8 +505,26 @@ impl Cluster {
         })
     }
 
-    /// Returns the names of the nodes, sorted for display.
-    pub fn node_names(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
+    /// Returns the part of this shard's tokens that a scan has passed at `token`, in millionths.
+    pub fn millionths_scanned(&self, token: u64) -> u32 {
+        let shard = self.ring.member(self.me).map_or(0, |me| me.shard.get());
+        let scaled = u128::from(token) * u128::from(self.ring.shards().get());
+        let within = scaled.saturating_sub(u128::from(shard) << u64::BITS);
+        token_to_millionths(within.try_into().unwrap_or(u64::MAX))
+    }
+
+    /// Returns the name of a member's whole node, which is what operators see.
+    pub fn machine_name(&self, member: NodeId) -> String {
+        node_of(&self.node_name(member)).to_owned()
+    }
+
+    /// Returns the sorted names of the members' whole nodes, each once.
+    pub fn node_names(&self, members: impl IntoIterator<Item = NodeId>) -> Vec<String> {
+        into_node_names(self.member_names(members))
+    }
+
+    /// Returns the sorted names of the members.
+    pub fn member_names(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
         let mut names: Vec<_> = nodes.into_iter().map(|node| self.node_name(node)).collect();
         names.sort_unstable();
         names
@@ -552,7 +575,7 @@ impl Cluster {
         replicas: &[NodeId],
     ) -> ErrorBody {
         let down = self.node_names(replicas.iter().copied().filter(|n| !self.can_reach(*n)));
-        let up = replicas.len() - down.len();
+        let up = replicas.iter().filter(|node| self.can_reach(**node)).count();
         let is_read = option == "r";
         let all = replicas.len();
         let (cause, advice) = if !self.has_replicas_in_this_site(bucket) && up == 0 && all > 0 {

@@ -97,7 +97,11 @@ pub(crate) enum RingCommand {
     /// the partitions from which it receives and deletes data. Sizes are before compression, and are
     /// estimated for large buckets.
     #[command(after_help = examples(&["ring plan"]))]
-    Plan,
+    Plan {
+        /// Show each shard of a node in a row of its own.
+        #[arg(long)]
+        shards: bool,
+    },
     /// Apply the staged changes that `ring plan` has shown.
     #[command(after_help = examples(&["ring commit DIGEST", "ring commit --force CLUSTER DIGEST"]))]
     Commit(ring_change::CommitArgs),
@@ -164,7 +168,7 @@ impl RingCommand {
         match self {
             Self::Show(show) => show.run(client, out).await,
             Self::Stage(stage) => stage.run(client, out).await,
-            Self::Plan => ring_change::show_plan(client, out).await,
+            Self::Plan { shards } => ring_change::show_plan(client, *shards, out).await,
             Self::Commit(commit) => commit.run(client, out).await,
             Self::Unstage => ring_change::unstage(client, out).await,
             Self::Abort => ring_change::abort(client, out).await,

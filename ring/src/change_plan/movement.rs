@@ -149,7 +149,11 @@ impl Movement {
             for to in owners.gaining() {
                 // A site without previous replicas receives its data from another site.
                 let sources = losing.iter().chain(&owners.before).copied();
-                let from = sources.min_by_key(|from| site(*from) != site(to));
+                // A node that keeps the replica in another shard passes it on to that shard.
+                let from = sources.min_by_key(|from| {
+                    let keeps = owners.after.iter().any(|owner| owner.shares_machine_with(*from));
+                    (!from.shares_machine_with(to), site(*from) != site(to), keeps)
+                });
                 losing.retain(|node| Some(*node) != from);
                 let counts = nodes.entry(to).or_default();
                 counts.gained_ranges.add(owners.range);

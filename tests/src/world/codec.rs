@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 use quorate_wire::{
-    Request, Response, RingRequest, StagedChange,
+    Request, Response,
     frame::{Frame, FrameReader},
 };
 
@@ -11,12 +11,6 @@ pub(super) const MUST_ROUND_TRIP: &str =
 
 /// Encodes and decodes a request with the product's codec, as the network does.
 pub(super) fn reencode_request(request: &Request) -> Request {
-    // This change has no encoding yet.
-    if let Request::RingChange(change) = request
-        && let RingRequest::Stage(StagedChange::Shards { .. }) = change.action
-    {
-        return request.clone();
-    }
     let mut out = BytesMut::new();
     request.append_to(&mut out, 1).expect(MUST_ROUND_TRIP);
     let frame = one_frame(out);

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_wire::{
     BucketRequest, Condition, ContentType, GetReply, Mode, Request, Response, Sites, UpdateKind,
-    Version, WriteBasis, WriteReply, WriteRequest,
+    Version, WriteBasis, WriteReply, WriteRequest, by_node::into_node_names,
 };
 use tokio::time::Instant;
 
@@ -105,8 +105,8 @@ impl Written {
             conflicting.extend(versions.filter_map(Sibling::from_version));
         }
         Self {
-            durable_on: reply.durable_on,
-            stored_on: reply.stored_on,
+            durable_on: into_node_names(reply.durable_on),
+            stored_on: into_node_names(reply.stored_on),
             hinted: reply.hinted,
             op_id,
             version: reply.version,

@@ -1,6 +1,7 @@
 //! Starts the maintenance requests of operators.
 //!
 //! Most requests poll every member with [`poll_nodes`]. The reply lists the nodes that did not respond.
+//! Requests and replies name whole nodes, however many shards they have.
 
 mod hint_report;
 mod quarantine_listing;
@@ -11,9 +12,9 @@ mod verify;
 
 use quorate_dynamo::interface::validate::invalid_argument_error;
 use quorate_gossip::Instant;
-use quorate_ring::{NodeId, Phase};
+use quorate_ring::{NodeId, Phase, ShardCount};
 use quorate_runtime::{
-    cluster::hybrid_clock::cluster_time_unknown_error,
+    cluster::{hybrid_clock::cluster_time_unknown_error, is_ring_member},
     context::{Cx, Origin},
     message::{
         anti_entropy::AskRoots,
@@ -27,12 +28,14 @@ use quorate_runtime::{
     scatter_gather::ScatterGather,
 };
 use quorate_wire::{
-    CompactionStatus, ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Response,
-    ScrubStatus, WithTimeout, traffic_reports::SLOW_REQUESTS_MAX,
+    CompactionStatus, ErrorBody, ErrorCode, LossReport, MaintenanceReply, MaintenanceRequest,
+    Response, ScrubStatus, WithTimeout,
+    by_node::{merge_progress, merge_rows, node_of},
+    traffic_reports::SLOW_REQUESTS_MAX,
 };
 
 use self::verify::VerifyOp;
-use crate::admin::status;
+use crate::{admin::status, ring_changes::staging::check_is_whole_node};
 
 /// Starts the operation that serves a maintenance request.
 pub(crate) fn start_maintenance_request(
@@ -73,31 +76,31 @@ pub(crate) fn start_maintenance_request(
             });
         }
         MaintenanceRequest::Quarantine { node, after } => {
-            let node = find_node_by_name(cx, &node)?;
+            let shards = find_shards_of_node(cx, &node)?;
             // The listing shows each value's remaining time to live, which needs the cluster's time.
             cx.cluster_time_ms().ok_or_else(cluster_time_unknown_error)?;
-            let call = quarantine_listing::page_request(after.unwrap_or_default());
-            let report = quarantine_listing::build_listing_response;
-            call_node(cx, origin, node, &call, deadline, report);
+            quarantine_listing::list_page(cx, origin, &shards, after.unwrap_or_default(), deadline);
         }
         MaintenanceRequest::Discard { node, ids } => {
-            let node = find_node_by_name(cx, &node)?;
+            let shards = find_shards_of_node(cx, &node)?;
             if ids.len() > QUARANTINE_ITEMS_MAX {
                 return Err(invalid_argument_error(format!(
                     "at most {QUARANTINE_ITEMS_MAX} records can be discarded per request"
                 )));
             }
             let call = DiscardQuarantined { keys: ids };
-            call_node(cx, origin, node, &call, deadline, |_, count| {
-                Some(MaintenanceReply::Discard(*count))
+            call_shards(cx, origin, shards, &call, deadline, |_, counts| {
+                // A shard counts every valid id, whether or not it has the record.
+                Some(MaintenanceReply::Discard(*counts.into_iter().max()?))
             });
         }
         MaintenanceRequest::TransferShare { percent } => {
             transfer_share::show_or_set_share(cx, origin, percent, short_deadline)?;
         }
         MaintenanceRequest::Drain { node, on } => {
-            let node = find_node_by_name(cx, &node)?;
-            call_node(cx, origin, node, &Drain { on }, short_deadline, |_, ()| {
+            check_is_whole_node(&node)?;
+            let shards = find_shards_of_node(cx, &node)?;
+            call_shards(cx, origin, shards, &Drain { on }, short_deadline, |_, _| {
                 Some(MaintenanceReply::Drain)
             });
         }
@@ -133,7 +136,7 @@ fn accept_data_loss(
     call: &AcceptDataLoss,
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
-    let node = find_node_by_name(cx, name)?;
+    let shards = find_shards_of_node(cx, name)?;
     if call.ranges.len() > LOST_RANGES_MAX {
         return Err(invalid_argument_error(format!(
             "at most {LOST_RANGES_MAX} ranges can be accepted per request"
@@ -144,47 +147,79 @@ fn accept_data_loss(
                        then see `quorate cluster status`, because the loss may move to another node";
         return Err(ErrorBody::new(ErrorCode::Conflict, message));
     }
-    call_node(cx, origin, node, call, deadline, |_, report| {
-        Some(MaintenanceReply::AcceptLoss(report.clone()))
+    call_shards(cx, origin, shards, call, deadline, |_, reports| {
+        let lost = reports.iter().flat_map(|report| &report.lost);
+        Some(MaintenanceReply::AcceptLoss(LossReport {
+            lost: lost.take(LOST_RANGES_MAX).cloned().collect(),
+            is_pending: reports.iter().any(|report| report.is_pending),
+        }))
     });
     Ok(())
 }
 
-fn find_node_by_name(cx: &Cx<'_>, name: &str) -> Result<NodeId, ErrorBody> {
-    let node = NodeId::from_name(name);
-    if node != cx.cluster.me && !cx.cluster.is_known_node(node) {
+/// Returns the shards of a node that are in the ring or up, in order. A further shard's name selects only
+/// that shard.
+fn find_shards_of_node(cx: &Cx<'_>, name: &str) -> Result<Vec<NodeId>, ErrorBody> {
+    let (cluster, node) = (&cx.cluster, NodeId::from_name(name));
+    if node != cluster.me && !cluster.is_known_node(node) {
         return Err(invalid_argument_error(format!(
             "there is no node {name:?}; see quorate cluster status"
         )));
     }
-    Ok(node)
+    let further = ShardCount::MAX.iter().skip(1).filter(|_| node_of(name) == name);
+    let further = further.map(|shard| NodeId::from_name(&shard.member_name(name))).filter(|id| {
+        is_ring_member(&cluster.config, *id) || (cluster.is_known_node(*id) && cluster.is_up(*id))
+    });
+    Ok([node].into_iter().chain(further).collect())
 }
 
-/// Makes a call to one node. The request fails if that node does not respond, or `report` returns `None`.
-fn call_node<C: RpcRequest + Clone>(
+/// Makes a call to shards of one node. The request fails if one does not respond, or `report` returns `None`.
+fn call_shards<C: RpcRequest + Clone>(
     cx: &mut Cx<'_>,
     origin: Origin,
-    node: NodeId,
+    shards: Vec<NodeId>,
     call: &C,
     deadline: Instant,
-    report: fn(&Cx<'_>, &C::Reply) -> Option<MaintenanceReply>,
+    report: impl Fn(&Cx<'_>, Vec<&C::Reply>) -> Option<MaintenanceReply> + Send + 'static,
 ) {
-    poll_nodes(cx, origin, [node], call, deadline, move |cx, responses| {
-        let Some(reply) = responses.response(node).and_then(|response| report(cx, response)) else {
-            let message = format!("{} is not responding; try again", cx.cluster.node_name(node));
+    let first = shards[0];
+    poll_nodes(cx, origin, shards, call, deadline, move |cx, responses| {
+        let replies: Vec<_> = responses.responses().map(|(_, reply)| reply).collect();
+        let silent = responses.pending_nodes().next().filter(|_| !replies.is_empty());
+        let Some(reply) = responses.is_complete().then(|| report(cx, replies)).flatten() else {
+            let name = cx.cluster.node_name(silent.unwrap_or(first));
+            let message = format!("{name} is not responding; try again");
             return Response::Error(ErrorBody::new(ErrorCode::Unavailable, message));
         };
         Response::Maintenance(reply)
     });
 }
 
+/// Merges the numbers of requested and of fulfilled jobs of two shards. The shards count separately, so the
+/// node is as many requests behind as its slowest shard.
+fn merge_request_numbers(a: (u64, u64), b: (u64, u64)) -> (u64, u64) {
+    let requested = a.0.max(b.0);
+    (requested, requested - a.0.saturating_sub(a.1).max(b.0.saturating_sub(b.1)))
+}
+
 fn report_compactions(cx: &Cx<'_>, responses: &ScatterGather<AskCompaction>) -> Response {
     let row = |node| CompactionStatus {
-        node: cx.cluster.node_name(node),
+        node: cx.cluster.machine_name(node),
         silent: !responses.has_responded(node),
         ..responses.response(node).cloned().unwrap_or_default()
     };
-    let mut rows: Vec<_> = responses.called_nodes().map(row).collect();
+    let add = |node: &mut CompactionStatus, shard: CompactionStatus| {
+        let step = |it: &CompactionStatus| (it.wished <= it.fulfilled, !it.scrubbing, it.percent);
+        if step(&shard) < step(node) {
+            (node.scrubbing, node.percent) = (shard.scrubbing, shard.percent);
+        }
+        (node.wished, node.fulfilled) =
+            merge_request_numbers((node.wished, node.fulfilled), (shard.wished, shard.fulfilled));
+        node.silent |= shard.silent;
+        node.disk_bytes += shard.disk_bytes;
+        node.failure = node.failure.take().or(shard.failure);
+    };
+    let mut rows = merge_rows(responses.called_nodes().map(row), |row| row.node.clone(), add);
     rows.sort_by(|a, b| a.node.cmp(&b.node));
     Response::Maintenance(MaintenanceReply::Compact(rows))
 }
@@ -193,7 +228,7 @@ fn report_scrubs(cx: &Cx<'_>, responses: &ScatterGather<AskScrub>) -> Response {
     let row = |node| {
         let progress = responses.response(node).copied().unwrap_or_default();
         ScrubStatus {
-            node: cx.cluster.node_name(node),
+            node: cx.cluster.machine_name(node),
             silent: !responses.has_responded(node),
             wished: progress.requested,
             fulfilled: progress.fulfilled,
@@ -207,7 +242,21 @@ fn report_scrubs(cx: &Cx<'_>, responses: &ScatterGather<AskScrub>) -> Response {
             progress: progress.job,
         }
     };
-    let mut rows: Vec<_> = responses.called_nodes().map(row).collect();
+    let add = |node: &mut ScrubStatus, shard: ScrubStatus| {
+        if shard.running && (!node.running || shard.reached_millionths < node.reached_millionths) {
+            (node.running, node.reached_millionths) = (true, shard.reached_millionths);
+        }
+        (node.wished, node.fulfilled) =
+            merge_request_numbers((node.wished, node.fulfilled), (shard.wished, shard.fulfilled));
+        node.silent |= shard.silent;
+        node.passes = node.passes.min(shard.passes);
+        node.records += shard.records;
+        node.bytes += shard.bytes;
+        node.damaged += shard.damaged;
+        node.ended_ms_ago = node.ended_ms_ago.zip(shard.ended_ms_ago).map(|(a, b)| a.max(b));
+        node.progress = merge_progress(node.progress, shard.progress);
+    };
+    let mut rows = merge_rows(responses.called_nodes().map(row), |row| row.node.clone(), add);
     rows.sort_by(|a, b| a.node.cmp(&b.node));
     Response::Maintenance(MaintenanceReply::Scrub(rows))
 }

@@ -13,13 +13,15 @@ use quorate_runtime::{
     },
     message::Principal,
 };
-use quorate_wire::{ErrorBody, MaintenanceRequest, Request, Response, RingRequest, StagedChange};
+use quorate_wire::{
+    ErrorBody, MaintenanceRequest, Request, Response, RingRequest, StagedChange, by_node::node_of,
+};
 
 use crate::{
     agreement::{access_rules, bucket_changes, config_change::ConfigChangeOp, finalize_upgrade},
     dispatch::{check_admission_limits, classify_urgency, dispatch_request, overload_error},
     node::components::Components,
-    ring_changes::status::ring_status,
+    ring_changes::{staging::is_running, status::ring_status},
 };
 
 impl Components {
@@ -60,6 +62,8 @@ impl Components {
         if let Request::RingChange(change) = &request
             && let RingRequest::Stage(StagedChange::Remove { node }) = &change.action
             && shared.cluster.is_pending_member(node)
+            // A further shard can be forgotten on its own only after its node has stopped running it.
+            && (node_of(node) == node || !is_running(&shared.cluster, NodeId::from_name(node)))
         {
             let deadline = shared.cluster.request_deadline(change.timeout_ms);
             return self.forget_member(shared, origin, node, deadline);

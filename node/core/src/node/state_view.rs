@@ -611,7 +611,7 @@ impl<'a> StateView<'a> {
             let node = NodeId::from_name(&row.node);
             !row.up || node == cluster.me || cluster.should_push_state_changes_to(node)
         });
-        status
+        status.by_node()
     }
 
     /// This node's own status.

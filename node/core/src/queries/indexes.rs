@@ -39,7 +39,7 @@ use quorate_runtime::{
         BLOCKED_MAINTENANCE_BACKOFF, DerivedTable, MaintenanceTrigger, NextMaintenanceStep,
     },
     effect::observability_event::Event,
-    progress_meter::{ProgressMeter, token_to_millionths},
+    progress_meter::ProgressMeter,
     replica::{Job, JobRequester, LocalRecord, PendingRecordWrite, PriorState},
 };
 use quorate_wire::{IndexBuild, IndexInfo, JobProgress};
@@ -270,8 +270,11 @@ impl IndexBuildState {
         let cursor = self.cursor.as_ref();
         let (from, bytes) =
             cursor.map_or((Bytes::new(), 0), |cursor| (cursor.next_key.clone(), cursor.bytes));
-        let meter =
-            ProgressMeter::new(cx.now.mono, bytes, token_to_millionths(token_of_store_key(&from)));
+        let meter = ProgressMeter::new(
+            cx.now.mono,
+            bytes,
+            cx.cluster.millionths_scanned(token_of_store_key(&from)),
+        );
         let is_next = |index: &&IndexInfo| match cursor {
             Some(cursor) => cursor.indexes.contains(&index.id),
             None => !self.is_built(index.id),
@@ -380,7 +383,7 @@ impl IndexBuildState {
             build.meter.record_progress(
                 cx.now.mono,
                 value.len() as u64,
-                token_to_millionths(key.token),
+                cx.cluster.millionths_scanned(key.token),
             );
             let entries = state.index_entries(&key, &build.indexes, None);
             bytes += entries.iter().map(Bytes::len).sum::<usize>();

@@ -244,7 +244,7 @@ impl RingCommandHandler<'_> {
     }
 
     fn check_may_propose(&self, cx: &Cx<'_>, voters: LiveVoterCount) -> Result<(), ErrorBody> {
-        let LiveVoterCount { up, all } = voters;
+        let [up, all] = [voters.up, voters.all].map(|it| cx.cluster.ring.shards().whole_nodes(it));
         if voters.is_majority() {
             if self.agreement.is_proposing() {
                 return Err(conflict_error(
@@ -279,7 +279,7 @@ fn check_may_force_commit(
         return Err(invalid_argument_error(message));
     }
     if voters.is_majority() {
-        let LiveVoterCount { up, all } = voters;
+        let [up, all] = [voters.up, voters.all].map(|it| cx.cluster.ring.shards().whole_nodes(it));
         let message =
             format!("{up} of {all} members are up, which is a majority: commit without --force");
         return Err(conflict_error(message));

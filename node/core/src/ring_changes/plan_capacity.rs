@@ -33,18 +33,20 @@ pub(super) fn disk_space_warnings(
             stored += u128::from(bytes);
         }
     }
-    let warning = |Member { id, name, .. }: &Member| {
-        let free = reports.get(id)?.disk_free;
-        let incoming = scale(sizes.of_node(*id).incoming, on_disk, stored);
+    let keeps_shards = plan.old.shards() == plan.ring.shards();
+    let remedy = if keeps_shards { "lower its weight" } else { "free space, or enlarge its disk" };
+    let warning = |node @ Member { id, name, .. }: &Member| {
+        // The shards of a node share its disk.
+        let free = reports.iter().find(|(shard, _)| shard.shares_machine_with(*id))?.1.disk_free;
+        let shards = plan.ring.shards().iter().map(|shard| sizes.of_node(node.id_of_shard(shard)));
+        let incoming = scale(shards.map(|shard| shard.incoming).sum(), on_disk, stored);
         // Old copies are deleted only after the ring change, and the storage engine needs spare space.
         (free != 0 && free < incoming.saturating_add(incoming / 4)).then(|| {
             let (incoming, free) = (incoming >> 20, free >> 20);
-            format!(
-                "{name} will receive about {incoming} MiB and has {free} MiB free: lower its weight"
-            )
+            format!("{name} will receive about {incoming} MiB and has {free} MiB free: {remedy}")
         })
     };
-    plan.ring.members().iter().filter_map(warning).collect()
+    plan.ring.nodes().filter_map(warning).collect()
 }
 
 /// Warns about each node that joins without a zone, in a site that has zones. Recommends the zone with the

@@ -9,7 +9,10 @@ use std::{
 use litemap::LiteMap;
 use quorate_gossip::{Instant, MemberState};
 use quorate_model::{format_gate, storage::scan::StoreRange};
-use quorate_ring::{Change, ChangePlan, ClusterConfig, NodeId, Phase, Ring, StagedChanges};
+use quorate_ring::{
+    Change, ChangePlan, ClusterConfig, NodeId, Phase, Ring, SHARDS_MAX, Shard, ShardCount,
+    StagedChanges,
+};
 use quorate_runtime::{
     cluster::{Cluster, buckets::Catalogue},
     context::{Cx, Origin},
@@ -20,7 +23,9 @@ use quorate_runtime::{
     },
     poll_nodes::poll_nodes_then,
 };
-use quorate_wire::{BucketInfo, ConditionKind, PlanMove, PlanNode, Response, RingPlan};
+use quorate_wire::{
+    BucketInfo, ConditionKind, PlanMove, PlanNode, Response, RingPlan, by_node::merge_rows,
+};
 
 use crate::ring_changes::{
     plan_capacity::{
@@ -29,6 +34,7 @@ use crate::ring_changes::{
     plan_sizes::PlanSizes,
     plan_warnings::{PlanWarningInputs, describe_quorum_changes, describe_site_loss_impact},
     planner::PlanningResult,
+    staging::runs_shard,
     transfer::plan::ring_change_participants,
 };
 
@@ -48,6 +54,8 @@ struct ClusterSnapshot {
     /// The nodes that the plan declares dead, but that are up.
     running_dead: Vec<NodeId>,
     blockers: BTreeMap<NodeId, ConditionKind>,
+    /// The number of shards that all nodes run, if a sole node gets company and none is staged.
+    unused_shards: Option<ShardCount>,
 }
 
 impl ClusterSnapshot {
@@ -61,7 +69,14 @@ impl ClusterSnapshot {
         let is_running = |node: &NodeId| {
             *node == cluster.me || cluster.gossip.member_state(*node) == Some(MemberState::Up)
         };
+        let all_run = |count: &ShardCount| {
+            let runs_all = |node| count.iter().all(|shard| runs_shard(cluster, node, shard));
+            plan.ring.nodes().all(runs_all)
+        };
+        let grows = plan.old.node_count() == 1 && plan.ring.node_count() > 1;
+        let counts = (2..=SHARDS_MAX).filter_map(ShardCount::new);
         Self {
+            unused_shards: counts.filter(|_| grows && staged.shards().is_none()).rfind(all_run),
             name: cluster.name.clone(),
             config: cluster.config.clone(),
             ring: cluster.ring.clone(),
@@ -208,7 +223,7 @@ fn describe_without_sizes(
         moved_share_ppm: to_parts_per_million(plan.moved_share),
         minimum_share_ppm: to_parts_per_million(plan.min_moved_share),
         quorums: describe_quorum_changes(&cluster.catalogue.list(), &buckets, plan),
-        site_losses: describe_site_loss_impact(&plan.ring, &buckets),
+        site_losses: describe_site_loss_impact(&plan.ring.by_node(), &buckets),
         under_replicated: plan.under_replicated,
         warnings: plan_warnings(cluster, &buckets, plan),
     }
@@ -223,28 +238,51 @@ fn plan_warnings(
     let placements = cluster.catalogue.distinct_placements();
     let mut members = ring_change_participants(&plan.old, &plan.ring, &placements);
     members.retain(|node| !plan.dead.contains(node));
+    let whole_nodes = |members: BTreeSet<NodeId>| -> BTreeSet<NodeId> {
+        members.into_iter().map(|member| plan.node_of(member)).collect()
+    };
+    let blockers: BTreeMap<_, _> =
+        cluster.blockers.iter().map(|(member, kind)| (plan.node_of(*member), *kind)).collect();
+    let is_node_down = |member: &NodeId| {
+        let mut shards = plan.nodes.keys().filter(|shard| shard.shares_machine_with(*member));
+        shards.all(|shard| cluster.down.contains(shard))
+    };
+    let (down, down_shards) = (&members & &cluster.down).into_iter().partition(is_node_down);
+    let rebuilt = plan.nodes.keys().copied();
+    let rebuilt = rebuilt
+        .filter(|node| cluster.config.is_suspended_for_rebuild(*node) && !plan.dead.contains(node));
+    let rebuilt = whole_nodes(rebuilt.collect());
+    let running_dead = cluster.running_dead.iter().map(|member| plan.node_of(*member));
+    let running_dead = merge_rows(running_dead, |node| node.machine(), |_, _| {});
+    let (members, down) = (whole_nodes(members), whole_nodes(down));
     let config = &cluster.config;
     let name = |node| {
         let member = config.member(node).or_else(|| plan.ring.member(node));
         member.map_or_else(|| node.to_string(), |member| member.name.clone())
     };
-    let plan_warnings = PlanWarningInputs {
-        old: &plan.old,
-        plan,
-        buckets,
-        down: &members & &cluster.down,
-        running_dead: cluster.running_dead.clone(),
-        name: &name,
-    };
+    let plan = &plan.by_node();
+    let plan_warnings =
+        PlanWarningInputs { old: &plan.old, plan, buckets, down, running_dead, name: &name };
     let mut warnings = plan.warnings.clone();
     if config.phase == Phase::Moving {
         let note = &config.note;
         warnings.push(format!("this aborts the ring change in progress: {note}"));
     }
-    let rebuilt = plan.nodes.keys().copied();
-    let rebuilt =
-        rebuilt.filter(|node| config.is_suspended_for_rebuild(*node) && !plan.dead.contains(node));
-    warnings.extend(rebuilt.map(name).collect::<BTreeSet<_>>().iter().map(|name| {
+    warnings.extend(cluster.unused_shards.map(|count| {
+        format!(
+            "every node runs {count} shards, but the ring would still use one. To use them all, and \
+             move the data only once: quorate ring stage shards {count}"
+        )
+    }));
+    warnings.extend(down_shards.into_iter().map(name).map(|name| {
+        let (node, shard) = Shard::split_member_name(&name);
+        format!(
+            "shard {} of {node} is down: the change waits until it is back. Check the node's setting \
+             `shards`, and that the shard's port is open",
+            shard.get()
+        )
+    }));
+    warnings.extend(rebuilt.into_iter().map(name).collect::<BTreeSet<_>>().iter().map(|name| {
         format!(
             "{name} is being rebuilt, and this change would pause the rebuild: consider \
              waiting for the rebuild to finish"
@@ -253,10 +291,10 @@ fn plan_warnings(
     warnings.extend(
         members
             .iter()
-            .filter_map(|&node| plan_warnings.health_warning(node, *cluster.blockers.get(&node)?)),
+            .filter_map(|&node| plan_warnings.health_warning(node, *blockers.get(&node)?)),
     );
     warnings.extend(plan_warnings.warnings());
-    let is_full = |node| cluster.blockers.get(&node) == Some(&ConditionKind::DiskFull);
+    let is_full = |node| blockers.get(&node) == Some(&ConditionKind::DiskFull);
     warnings.extend(nodes_stay_full_warnings(plan, &is_full));
     warnings.extend(missing_zone_warnings(plan));
     warnings.extend(new_zone_warnings(plan));

@@ -9,8 +9,12 @@ use quorate_model::{
     format_gate,
     storage::{Write, cluster_state::META_STAGED_CHANGES_KEY},
 };
-use quorate_ring::{Change, ClusterConfig, Member, NodeId, Phase, RingEpoch, Shard, StagedChanges};
+use quorate_ring::{
+    Change, ClusterConfig, Member, NodeId, Phase, PlanError, RingEpoch, RingError, Shard,
+    StagedChanges,
+};
 use quorate_runtime::{
+    cluster::Cluster,
     context::{Cx, Origin},
     effect::{
         observability_event::Event,
@@ -19,7 +23,7 @@ use quorate_runtime::{
     message::{RpcId, ring_change::RingMessage},
     operation_table::Operations,
 };
-use quorate_wire::{ErrorBody, ErrorCode, RingStatus, StagedChange};
+use quorate_wire::{ErrorBody, ErrorCode, RingStatus, StagedChange, by_node::node_of};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
@@ -51,6 +55,7 @@ impl RingChangeStaging {
 
     /// Adds an operator's change to the staged ring changes. On an error, stages no part of it.
     pub(super) fn stage(&mut self, cx: &Cx<'_>, change: &StagedChange) -> Result<(), ErrorBody> {
+        check_names_whole_nodes(change)?;
         let changes = expand_into_ring_changes(cx, change)?;
         if cx.cluster.config.phase != Phase::Stable && !is_part_of_dead_node_removal(cx, change) {
             return Err(change_in_progress_error(cx));
@@ -79,9 +84,14 @@ impl RingChangeStaging {
             next = without_dead;
         }
         // Reject a change that yields an invalid plan now, rather than at the commit.
-        PlanInputs::new(cx.cluster, &next)
-            .check()
-            .map_err(|error| invalid_argument_error(error.to_string()))?;
+        PlanInputs::new(cx.cluster, &next).check().map_err(|error| {
+            let rejection = invalid_argument_error(error.to_string());
+            if matches!(error, PlanError::Ring(RingError::TooFewPartitions(_))) {
+                let advice = "Use fewer shards, or more partitions: `quorate ring stage resize` doubles them";
+                return rejection.with_outcome_text("; nothing was staged").with_advice(advice);
+            }
+            rejection
+        })?;
         if matches!(
             change,
             StagedChange::Join { .. } | StagedChange::Replace { .. } | StagedChange::Shards { .. }
@@ -292,11 +302,52 @@ fn inherit_zone_and_weight(cx: &Cx<'_>, old: &str, mut new: Member) -> Member {
     new
 }
 
+/// Fails if `name` is that of a further shard, such as `db1/3`.
+pub(crate) fn check_is_whole_node(name: &str) -> Result<(), ErrorBody> {
+    let node = node_of(name);
+    if node == name {
+        return Ok(());
+    }
+    Err(invalid_argument_error(format!("{name} is a shard, but this applies only to whole nodes"))
+        .not_applied()
+        .with_advice(&format!("Name the node, {node}")))
+}
+
+fn check_names_whole_nodes(change: &StagedChange) -> Result<(), ErrorBody> {
+    match change {
+        StagedChange::Join { nodes, .. } => nodes.iter().try_for_each(|it| check_is_whole_node(it)),
+        StagedChange::Replace { old, new } => {
+            [old, new].into_iter().try_for_each(|it| check_is_whole_node(it))
+        }
+        StagedChange::Leave { node }
+        | StagedChange::Remove { node }
+        | StagedChange::Weight { node, .. }
+        | StagedChange::Zone { node, .. } => check_is_whole_node(node),
+        StagedChange::Resize { .. }
+        | StagedChange::Shards { .. }
+        | StagedChange::Placement { .. }
+        | StagedChange::Bucket { .. } => Ok(()),
+    }
+}
+
+/// True if a known member is up, or is waiting to be admitted.
+pub(crate) fn is_running(cluster: &Cluster, member: NodeId) -> bool {
+    cluster.is_up(member)
+        || (cluster.is_unadmitted(member) && cluster.recently_asked_to_join(member))
+}
+
+/// True if a node runs this shard, or may do so when it is up again. A shard stays known for days after its
+/// node has been restarted with fewer.
+pub(super) fn runs_shard(cluster: &Cluster, node: &Member, shard: Shard) -> bool {
+    let id = node.id_of_shard(shard);
+    cluster.is_known_node(id) && (is_running(cluster, id) || !is_running(cluster, node.id))
+}
+
 /// Fails if the staged changes add a shard that its node does not run.
 fn check_all_shards_have_joined(cx: &Cx<'_>, staged: &StagedChanges) -> Result<(), ErrorBody> {
     let ring = &cx.cluster.ring;
     let is_missing = |(node, shard): &(&Member, Shard)| {
-        *shard != Shard::FIRST && !cx.cluster.is_known_node(node.id_of_shard(*shard))
+        *shard != Shard::FIRST && !runs_shard(cx.cluster, node, *shard)
     };
     let Some((Member { name, .. }, _)) = staged.joining_shards(ring).find(is_missing) else {
         return Ok(());
@@ -304,7 +355,9 @@ fn check_all_shards_have_joined(cx: &Cx<'_>, staged: &StagedChanges) -> Result<(
     let shards = staged.shards().unwrap_or_else(|| ring.shards());
     Err(invalid_argument_error(format!("{name} runs fewer than {shards} shards"))
         .with_outcome_text("; nothing was staged")
-        .with_advice(&format!("Restart {name} with {shards} shards")))
+        .with_advice(&format!(
+            "Set `shards = {shards}` in the configuration of {name}, restart it, and try again"
+        )))
 }
 
 /// True if a change may be part of removing lost nodes, which is allowed during another ring change. The

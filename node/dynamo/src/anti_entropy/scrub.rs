@@ -232,7 +232,7 @@ impl Scrub {
         };
         let now = cx.now.mono;
         let tokens = next_token.saturating_sub(std::mem::replace(&mut pass.next_token, next_token));
-        self.meter.record_progress(now, bytes as u64, token_to_millionths(next_token));
+        self.meter.record_progress(now, bytes as u64, cx.cluster.millionths_scanned(next_token));
         if !self.is_operator_pass_running() {
             self.next_page_at = self.next_page_at.max(now + pause_after_page(cx, tokens, bytes));
         }
@@ -327,7 +327,7 @@ impl Scrub {
             passes: self.passes,
             running: self.pass.is_some(),
             progress_ppm: match &self.pass {
-                Some(pass) if !pass.is_scan_complete => token_to_millionths(pass.next_token),
+                Some(pass) if !pass.is_scan_complete => self.meter.progress(now.mono).millionths,
                 Some(_) => 1_000_000,
                 None => 0,
             },

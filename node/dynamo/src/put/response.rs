@@ -81,8 +81,8 @@ impl AppliedWrite {
                     to_version_with_conflicts(&version_set, dot, s, Some(dot) != self.dot)
                 })
                 .collect(),
-            durable_on: cluster.node_names(acks.durable_nodes()),
-            stored_on: cluster.node_names(acks.acknowledging_nodes()),
+            durable_on: cluster.member_names(acks.durable_nodes()),
+            stored_on: cluster.member_names(acks.acknowledging_nodes()),
             primaries: u8::try_from(primaries).unwrap_or(u8::MAX),
             hinted: u8::try_from(acks.hint_holders().count()).unwrap_or(u8::MAX),
             op_id: Bytes::copy_from_slice(&write.op.id.to_be_bytes()),

@@ -195,7 +195,7 @@ pub(super) async fn get_ring(State(web): HttpState, headers: HeaderMap) -> JsonR
     let here = counts.filter(|(site, _)| *site == web.host.site);
     let n = here.map(|(_, count)| count).max().unwrap_or(1);
     Ok(Json(view::to_json_value(RingBody {
-        ring: RingView::new(&ring, reply.state),
+        ring: RingView::new(&ring.by_node(), reply.state),
         n,
         moving: moving_partitions(&web.host.cluster_config(), &placements),
     })))
@@ -271,6 +271,7 @@ pub(super) async fn get_ring_transfers(State(web): HttpState, headers: HeaderMap
     else {
         return Err(HttpError::unexpected_response());
     };
+    let response = response.by_node();
     Ok(Json(view::to_json_value(TransfersBody {
         transfers: TransfersView::new(&response),
         staged: &response.staged,
@@ -284,5 +285,5 @@ pub(super) async fn get_ring_plan(State(web): HttpState, headers: HeaderMap) -> 
     else {
         return Err(HttpError::unexpected_response());
     };
-    Ok(Json(view::to_json_value(PlanView::new(&plan))))
+    Ok(Json(view::to_json_value(PlanView::new(&plan.by_node()))))
 }

@@ -1,12 +1,12 @@
 //! Keys, values and versions as JSON, and the responses to reads, writes and `explain`.
 
-use std::{collections::BTreeMap, ops::Not};
+use std::{borrow::Cow, collections::BTreeMap, ops::Not};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_client::Context;
 use quorate_wire::{
     AgreementReport, Conflicts, ContentType, Explanation, GetReply, Name, QueryItem, QuerySource,
-    Version, WriteReply,
+    Version, WriteReply, by_node::node_names,
 };
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -256,8 +256,8 @@ pub struct WriteView<'a> {
     #[serde(flatten)]
     key: BucketKeyView<'a>,
     context: String,
-    durable_on: &'a [String],
-    stored_on: &'a [String],
+    durable_on: Cow<'a, [String]>,
+    stored_on: Cow<'a, [String]>,
     primaries: u8,
     hinted: u8,
     op_id: String,
@@ -284,8 +284,8 @@ impl<'a> WriteView<'a> {
         Self {
             key: BucketKeyView::new(bucket, key),
             context: Context::from_bytes(reply.context.clone()).to_text(),
-            durable_on: &reply.durable_on,
-            stored_on: &reply.stored_on,
+            durable_on: node_names(&reply.durable_on),
+            stored_on: node_names(&reply.stored_on),
             primaries: reply.primaries,
             hinted: reply.hinted,
             op_id: hex(&reply.op_id),

@@ -67,6 +67,8 @@ pub fn is_ring_change_complete(ring: &RingStatus) -> bool {
 
 /// Describes each fault that stalls a ring change or its cleanup, with its remedy.
 pub fn ring_change_stall_reasons(ring: &RingStatus) -> Vec<String> {
+    // The remedies apply to whole nodes.
+    let ring = &ring.clone().by_node();
     let mut stalls = Vec::new();
     if let Some(down) =
         matching_node_names(ring, |row| !row.up && !node_finished_ring_change(ring, row))

@@ -136,7 +136,7 @@ pub fn moving_partitions(config: &ClusterConfig, placements: &[Placement]) -> Ve
     let reading = config.ring_for_reads();
     let name = |node: &NodeId| {
         let member = config.member(*node);
-        member.map_or_else(|| node.to_string(), |member| member.name.clone())
+        member.map_or_else(|| node.to_string(), |member| member.node_name().to_owned())
     };
     let count = reading.partitions().count();
     let differing = (0..count).filter_map(|partition| {

@@ -38,8 +38,8 @@ pub(crate) struct FeedArgs {
     /// If there is no saved cursor, skip the initial snapshot and print only new changes.
     #[arg(long)]
     from_now: bool,
-    /// Read only one shard of the feed: 1/4 is the first of four equal shards. To split an existing
-    /// consumer, give each shard a copy of its cursor file.
+    /// Read only one part of the feed: 1/4 is the first of four equal parts. To split an existing
+    /// consumer, give each part a copy of its cursor file.
     #[arg(long)]
     part: Option<FeedPart>,
     /// Exit after printing all writes that a majority of replicas has acknowledged. Fails if a

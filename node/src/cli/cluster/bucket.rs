@@ -346,7 +346,7 @@ impl BucketCommand {
                     .create_bucket(name, BucketOptions::from(settings).into())
                     .await?;
                 // The bucket exists now, so a failure to get the ring must not fail the command.
-                let nodes = raw::ring(client).await.map(|about| about.ring.members().len());
+                let nodes = raw::ring(client).await.map(|about| about.ring.node_count());
                 let nodes = nodes.ok().and_then(|nodes| u8::try_from(nodes).ok());
                 if let Some(nodes) = nodes.filter(|nodes| *nodes < info.n && info.placed.is_none())
                 {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use quorate_client::{Client, raw};
-use quorate_ring::{Phase, SiteCounts};
+use quorate_ring::{Phase, Shard, ShardCount, SiteCounts};
 use quorate_server::view::{
     health::{is_ring_change_complete, ring_change_stall_reasons, ring_change_wait_reason},
     ring::{PlanView, TransfersView, ppm_to_fraction},
@@ -112,6 +112,15 @@ pub(crate) enum StageCommand {
         /// The new number of partitions: a power of two, 8 to 65,536.
         partitions: u32,
     },
+    /// Change the number of shards of every node, which lets nodes use more cores.
+    ///
+    /// To raise the number, first raise `shards` in each node's configuration, and restart the nodes one by
+    /// one. To lower it, complete the ring change first, and lower the setting afterwards.
+    #[command(after_help = examples(&["ring stage shards 4"]))]
+    Shards {
+        /// The new number of shards: 1, 2, 4, 8 or 16. Each needs at least 8 partitions.
+        count: ShardCount,
+    },
 }
 
 impl StageCommand {
@@ -125,6 +134,7 @@ impl StageCommand {
             Self::Zone { node, zone } => StagedChange::Zone { node, zone },
             Self::Placement { name, counts } => StagedChange::Placement { name, counts },
             Self::Resize { partitions } => StagedChange::Resize { partitions },
+            Self::Shards { count } => StagedChange::Shards { count },
         }
     }
 
@@ -196,8 +206,13 @@ fn ring_state_line(status: &RingStatus) -> String {
 }
 
 /// Runs `ring plan`.
-pub(crate) async fn show_plan(client: &Client, out: &mut CommandOutput) -> Result<(), Failure> {
-    let plan = client.admin().plan().await?;
+pub(crate) async fn show_plan(
+    client: &Client,
+    shards: bool,
+    out: &mut CommandOutput,
+) -> Result<(), Failure> {
+    let plan =
+        if shards { raw::plan_by_shard(client).await? } else { client.admin().plan().await? };
     out.print(PlanView::new(&plan), || plan_lines(&plan))
 }
 
@@ -227,7 +242,7 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
         if before == after { before } else { format!("{before} -> {after}") }
     };
     let mut nodes = Vec::from_iter(&plan.nodes);
-    nodes.sort_by_key(|node| (&node.site, &node.name));
+    nodes.sort_by_key(|node| (&node.site, Shard::split_member_name(&node.name)));
     let rows = nodes.into_iter().map(|node| {
         [
             node.name.clone(),
@@ -252,6 +267,7 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
         ppm_to_fraction(plan.moved_share_ppm) * 100.0,
         ppm_to_fraction(plan.minimum_share_ppm) * 100.0,
     ));
+    lines.extend(moves_within_nodes_lines(&plan.clone().by_node()));
     lines.push(format!(
         "fullest node: {:.2} times the mean (was {:.2})",
         ppm_to_fraction(plan.balance_after_ppm),
@@ -262,6 +278,24 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
     lines.extend(plan.warnings.iter().map(|text| format!("warning  {text}")));
     lines.push(format!("apply    {}          discard   quorate ring unstage", plan.commit));
     lines
+}
+
+/// Describes what a change of the number of shards costs. Empty for other changes.
+fn moves_within_nodes_lines(plan: &RingPlan) -> Vec<String> {
+    let (within, between): (Vec<_>, Vec<_>) = plan.moves.iter().partition(|it| it.from == it.to);
+    if within.is_empty() {
+        return Vec::new();
+    }
+    let [within, between] = [within, between].map(|moves| {
+        let size = format_size(moves.iter().map(|step| step.bytes).sum());
+        format!("{} ({})", moves.len(), if plan.bytes.is_some() { &size } else { "size unknown" })
+    });
+    let most = plan.nodes.iter().filter_map(|node| node.bytes_in).max();
+    let most = most.map(|bytes| format!(", up to {},", format_size(bytes))).unwrap_or_default();
+    vec![
+        format!("{within} move between the shards of a node, and {between} between nodes"),
+        format!("each node needs disk space for all that it receives{most} until the change ends"),
+    ]
 }
 
 /// How long `ring commit` retries while a node that has just started has not reported its state yet.
@@ -362,7 +396,7 @@ fn transfer_progress_lines(status: &RingStatus) -> Vec<String> {
         LeftIfUsed("PROGRESS"),
     ];
     let mut rows = Vec::from_iter(&status.transfers);
-    rows.sort_by_key(|row| &row.node);
+    rows.sort_by_key(|row| Shard::split_member_name(&row.node));
     let rows = rows.into_iter().map(|row| {
         let reported = |text| if row.adopted { text } else { "-".to_owned() };
         [
@@ -393,6 +427,9 @@ pub(crate) struct TransfersArgs {
     /// Repeat until the ring is stable.
     #[arg(long)]
     watch: bool,
+    /// Show each shard of a node in a row of its own.
+    #[arg(long)]
+    shards: bool,
 }
 
 impl TransfersArgs {
@@ -405,7 +442,8 @@ impl TransfersArgs {
         let mut screen = (is_text && io::stdout().is_terminal()).then(RedrawingScreen::default);
         let mut printed = Vec::new();
         loop {
-            let status = client.admin().transfers().await?;
+            let status = raw::transfers_by_shard(client).await?;
+            let status = if self.shards { status } else { status.by_node() };
             let lines = transfer_progress_lines(&status);
             let view = TransfersView::new(&status);
             let is_done = !self.watch || is_ring_change_complete(&status);

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, ffi::OsString, os::unix::ffi::OsStrExt as _};
 
 use quorate_client::{Client, raw};
-use quorate_ring::{Member, NodeId, Partition, Ring, Token};
+use quorate_ring::{Member, NodeId, Partition, Ring, ShardCount, Token};
 use quorate_server::view::ring::{PartitionView, RingView};
 use quorate_wire::BucketInfo;
 
@@ -27,6 +27,9 @@ pub(crate) struct RingShowArgs {
     /// Show the partition and preference list of this key.
     #[arg(long, num_args = 2, value_names = ["BUCKET", "KEY"], conflicts_with = "partition")]
     key: Option<Vec<OsString>>,
+    /// Show the shards of the nodes, instead of whole nodes.
+    #[arg(long)]
+    shards: bool,
 }
 
 impl RingShowArgs {
@@ -36,7 +39,8 @@ impl RingShowArgs {
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
         let info = raw::ring(client).await?;
-        let ring = &info.ring;
+        let nodes = info.ring.by_node();
+        let ring = if self.shards { &info.ring } else { &*nodes };
         let partition = if let Some([bucket, key]) = self.key.as_deref() {
             let bucket = bucket.to_string_lossy();
             let about = client.admin().bucket(&bucket).await?;
@@ -54,15 +58,23 @@ impl RingShowArgs {
         } else {
             let view = RingView::new(ring, info.state);
             let buckets = client.admin().buckets().await?;
-            return out.print(&view, || ring_lines(ring, &view, &buckets));
+            return out.print(&view, || ring_lines(ring, info.ring.shards(), &view, &buckets));
         };
         out.print(&partition, || partition_lines(&partition))
     }
 }
 
-fn ring_lines(ring: &Ring, view: &RingView<'_>, buckets: &[BucketInfo]) -> Vec<String> {
+fn ring_lines(
+    ring: &Ring,
+    shards: ShardCount,
+    view: &RingView<'_>,
+    buckets: &[BucketInfo],
+) -> Vec<String> {
     let partitions = ring.partitions().count();
     let mut lines = vec![format!("ring {}   {}   {partitions} partitions", view.epoch, view.state)];
+    if shards > ShardCount::ONE {
+        lines[0] = format!("{}   {shards} shards per node", lines[0]);
+    }
     let placements = view.placements.iter();
     lines.extend(placements.map(|(name, counts)| format!("placement {name}   {counts}")));
     lines.extend(member_table(ring, buckets));
@@ -88,7 +100,7 @@ fn member_table(ring: &Ring, buckets: &[BucketInfo]) -> Vec<String> {
         }
     }
     let mut members: Vec<&Member> = ring.members().iter().collect();
-    members.sort_by_key(|member| (&member.site, &member.name));
+    members.sort_by_key(|member| (&member.site, member.node_name(), member.shard));
     let rows = members.into_iter().map(|member| {
         let here = owned.iter().filter(|((site, _), _)| *site == member.site);
         let counts = here

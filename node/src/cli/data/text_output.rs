@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_client::Context;
 use quorate_server::view::text_formats::{format_value, hex, rfc3339};
-use quorate_wire::{GetReply, Name, Version, WriteReply};
+use quorate_wire::{GetReply, Name, Version, WriteReply, by_node::node_names};
 
 use crate::cli::terminal::quoting::{format_field_conflicts, program_path, quote_shell_argument};
 
@@ -45,8 +45,8 @@ pub(super) fn merged_document_of_reply(written: &WriteReply) -> Option<&Version>
 }
 
 pub(super) fn format_write_reply(bucket: &str, key: &Name, written: &WriteReply) -> Vec<String> {
-    let durable = match &written.durable_on[..] {
-        [] => format!("in the memory of {}", written.stored_on.join(", ")),
+    let durable = match &node_names(&written.durable_on)[..] {
+        [] => format!("in the memory of {}", node_names(&written.stored_on).join(", ")),
         nodes => format!("durable on {}", nodes.join(", ")),
     };
     let version = written.version.map(|version| format!("version {version}  "));

@@ -8,7 +8,7 @@
 mod offline_store;
 mod restore;
 
-use std::{collections::BTreeMap, ffi::OsString};
+use std::{collections::BTreeMap, ffi::OsString, path::Path};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -20,7 +20,7 @@ use quorate_server::view::{
 };
 use quorate_wire::{
     CopyState, ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Mode, Name,
-    QuarantineReason, QuarantineRow, Version,
+    QuarantineReason, QuarantineRow, Version, by_node::node_of,
 };
 use serde::Serialize;
 use serde_json::{Value, json, value::RawValue};
@@ -135,8 +135,9 @@ impl QuarantineTotals {
     }
 }
 
+/// The name of a shard, such as `db1/3`, also has a slash. It means a directory only if that exists.
 fn is_directory_argument(node: &str) -> bool {
-    node.contains('/')
+    node.contains('/') && (node_of(node).contains('/') || Path::new(node).exists())
 }
 
 /// Where the next page of records comes from.

@@ -5,6 +5,8 @@
 
 use std::{collections::BTreeSet, fs, io, path::PathBuf};
 
+use quorate_ring::shared_host_warnings;
+use quorate_runtime::cluster::buckets::DEFAULT_REPLICAS;
 use serde_json::json;
 
 use super::{
@@ -17,7 +19,7 @@ use super::{
 };
 use crate::cli::{
     failure::Failure,
-    terminal::output::{OutputFormat, print_line},
+    terminal::output::{OutputFormat, print_line, print_to_stderr},
 };
 
 #[derive(Debug, clap::Args)]
@@ -74,6 +76,10 @@ impl InitArgs {
             failure.advice = Some(format!("{out} is incomplete: remove it, and try again"));
             failure
         })?;
+        let nodes = initial_members.iter().filter_map(|node| node.member.to_ring_member().ok());
+        for warning in shared_host_warnings(&nodes.collect::<Vec<_>>(), DEFAULT_REPLICAS.into()) {
+            print_to_stderr(&format!("warning: {warning}"));
+        }
         self.print_summary(&initial_members, format)
     }
 

@@ -5,12 +5,12 @@ use quorate_runtime::{
     message::{hint::HintCounts, rpc::CountHints},
     scatter_gather::ScatterGather,
 };
-use quorate_wire::{HintStatus, HintsReport, MaintenanceReply, Response};
+use quorate_wire::{HintStatus, HintsReport, MaintenanceReply, Response, by_node::merge_rows};
 
 pub(super) fn build_hints_report(cx: &Cx<'_>, responses: &ScatterGather<CountHints>) -> Response {
     let mut reply = HintsReport::default();
     for node in responses.called_nodes() {
-        let holder = cx.cluster.node_name(node);
+        let holder = cx.cluster.machine_name(node);
         let Some(HintCounts { complete, by_owner: totals }) = responses.response(node) else {
             reply.reasons.push(format!("{holder} is not responding"));
             reply.silent.push(holder);
@@ -23,7 +23,7 @@ pub(super) fn build_hints_report(cx: &Cx<'_>, responses: &ScatterGather<CountHin
         for (owner, totals) in totals {
             reply.kept.push(HintStatus {
                 holder: holder.clone(),
-                owner: cx.cluster.node_name(*owner),
+                owner: cx.cluster.machine_name(*owner),
                 count: totals.count,
                 bytes: totals.bytes,
                 oldest_ms: totals.oldest_ms,
@@ -32,6 +32,16 @@ pub(super) fn build_hints_report(cx: &Cx<'_>, responses: &ScatterGather<CountHin
             });
         }
     }
+    let add = |node: &mut HintStatus, shard: HintStatus| {
+        node.count += shard.count;
+        node.bytes += shard.bytes;
+        node.oldest_ms = node.oldest_ms.max(shard.oldest_ms);
+        node.per_minute += shard.per_minute;
+        node.trouble = node.trouble.take().or(shard.trouble);
+    };
+    reply.kept = merge_rows(reply.kept, |row| (row.holder.clone(), row.owner.clone()), add);
+    reply.reasons.dedup();
+    reply.silent.dedup();
     reply.kept.sort_by(|a, b| (&a.holder, &a.owner).cmp(&(&b.holder, &b.owner)));
     Response::Maintenance(MaintenanceReply::Hints(reply))
 }

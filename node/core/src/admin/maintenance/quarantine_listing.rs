@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use quorate_dynamo::interface::client_version::fill_salvage_versions;
+use quorate_gossip::Instant;
 use quorate_model::{
     key::store_key_successor,
     storage::{
@@ -13,8 +14,9 @@ use quorate_model::{
         stale_record_quarantine::{self, QuarantineKey},
     },
 };
+use quorate_ring::NodeId;
 use quorate_runtime::{
-    context::Cx,
+    context::{Cx, Origin},
     message::{
         maintenance::QUARANTINE_ITEMS_MAX,
         range_read::{EpochFence, PageRejection, RangePage, RangeReadPurpose, ReadRange},
@@ -22,19 +24,45 @@ use quorate_runtime::{
 };
 use quorate_wire::{MaintenanceReply, QuarantinePage, QuarantineRow};
 
-/// Returns the request for the page of quarantined records that begins at `start`.
-pub(super) fn page_request(start: Bytes) -> ReadRange {
+use super::call_shards;
+
+/// Begins a cursor into a further shard, followed by that shard's position and a store key. No key of a
+/// quarantined record begins with it.
+const FURTHER_SHARD_TAG: u8 = 0xff;
+
+/// Responds with the page that begins at `cursor`. The `shards` of a node are listed one after another.
+pub(super) fn list_page(
+    cx: &mut Cx<'_>,
+    origin: Origin,
+    shards: &[NodeId],
+    cursor: Bytes,
+    deadline: Instant,
+) {
+    let (position, start) = match *cursor {
+        [FURTHER_SHARD_TAG, position, ..] if usize::from(position) < shards.len() => {
+            (position, cursor.slice(2..))
+        }
+        _ => (0, cursor),
+    };
     let keys = StoreRange { start, end: Bytes::new() };
-    ReadRange {
+    let call = ReadRange {
         fence: EpochFence::Off,
         ..ReadRange::new(RangeReadPurpose::Quarantine, keys, QUARANTINE_ITEMS_MAX)
-    }
+    };
+    let is_last = usize::from(position) + 1 == shards.len();
+    let shard = vec![shards[usize::from(position)]];
+    call_shards(cx, origin, shard, &call, deadline, move |cx, pages| {
+        let mut page = describe_page(cx, pages[0])?;
+        page.next = match page.next {
+            Some(key) if position == 0 => Some(key),
+            Some(key) => Some([&[FURTHER_SHARD_TAG, position], &key[..]].concat().into()),
+            None => (!is_last).then(|| vec![FURTHER_SHARD_TAG, position + 1].into()),
+        };
+        Some(MaintenanceReply::Quarantine(page))
+    });
 }
 
-pub(super) fn build_listing_response(
-    cx: &Cx<'_>,
-    page: &Result<RangePage, PageRejection>,
-) -> Option<MaintenanceReply> {
+fn describe_page(cx: &Cx<'_>, page: &Result<RangePage, PageRejection>) -> Option<QuarantinePage> {
     let page = match page {
         Ok(page) => page,
         // A page that the store cannot read ends the list.
@@ -42,10 +70,10 @@ pub(super) fn build_listing_response(
         Err(_) => return None,
     };
     let stored = page.rows.iter();
-    Some(MaintenanceReply::Quarantine(QuarantinePage {
+    Some(QuarantinePage {
         rows: stored.filter_map(|stored| quarantine_row(cx, &stored.key, &stored.record)).collect(),
         next: page.last_key.as_deref().map(store_key_successor),
-    }))
+    })
 }
 
 /// Describes a quarantined record. Returns `None` if its store key is invalid, or the cluster's time
@@ -61,7 +89,7 @@ fn quarantine_row(cx: &Cx<'_>, store_key: &Bytes, value: &Bytes) -> Option<Quara
         sort,
         since_ms: quarantined.since_ms,
         bytes: value.len() as u64,
-        hint_for: quarantined.hint_for.map(|owner| cx.cluster.node_name(owner)),
+        hint_for: quarantined.hint_for.map(|owner| cx.cluster.machine_name(owner)),
         corrupt: true,
         ..QuarantineRow::default()
     };

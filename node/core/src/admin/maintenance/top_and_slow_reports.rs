@@ -9,7 +9,10 @@ use quorate_runtime::{
     },
     scatter_gather::ScatterGather,
 };
-use quorate_wire::{MaintenanceReply, Response, SlowReport};
+use quorate_wire::{
+    MaintenanceReply, Response, SlowReport,
+    by_node::{node_names, rename_to_node},
+};
 
 pub(super) fn report_top_keys(cx: &Cx<'_>, responses: &ScatterGather<AskTopKeys>) -> Response {
     let reports: Vec<_> = responses.responses().map(|(_, report)| report).collect();
@@ -23,8 +26,14 @@ pub(super) fn report_slow_requests(
     limit: u32,
 ) -> Response {
     let requests: Vec<_> = responses.responses().flat_map(|(_, requests)| requests).collect();
+    let mut requests = slow_log::merge_node_logs(&requests, limit);
+    for request in &mut requests {
+        rename_to_node(&mut request.node);
+        request.forwarded_by.iter_mut().for_each(rename_to_node);
+        request.waited_for = node_names(&request.waited_for).into_owned();
+    }
     Response::Maintenance(MaintenanceReply::Slow(SlowReport {
-        requests: slow_log::merge_node_logs(&requests, limit),
+        requests,
         silent: unresponsive_nodes(cx, responses),
     }))
 }

@@ -213,7 +213,7 @@ impl VerifyOp {
                 verified.bytes = verified.bytes.saturating_add(*bytes);
                 verified
                     .unlistable_nodes
-                    .extend(unreadable_range.is_some().then(|| cx.cluster.node_name(node)));
+                    .extend(unreadable_range.is_some().then(|| cx.cluster.machine_name(node)));
             }
         }
         for (record_key, finding) in &self.stable_findings {
@@ -221,7 +221,7 @@ impl VerifyOp {
             for (node, defect) in &finding.defects {
                 let (key, sort) = record_key.key_and_sort_key();
                 verified.differences.push(ReplicaDifference {
-                    node: cx.cluster.node_name(*node),
+                    node: cx.cluster.machine_name(*node),
                     bucket: name.to_owned(),
                     key,
                     sort,

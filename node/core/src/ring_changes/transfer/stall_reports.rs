@@ -38,7 +38,8 @@ pub(crate) fn describe_stall_cause(cluster: &Cluster, stall: TransferStall) -> S
         }
         StallCause::Unreachable => format!(
             "{source}, which is unreachable. Start it or check the network. If it is permanently lost: \
-             quorate ring stage remove {source} --dead"
+             quorate ring stage remove {} --dead",
+            cluster.machine_name(stall.source)
         ),
     }
 }

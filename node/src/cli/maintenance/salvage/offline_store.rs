@@ -110,23 +110,7 @@ impl OfflineStoreReader {
         path: &Path,
         selection: BucketSelection,
     ) -> Result<Self, Failure> {
-        let entries = path
-            .read_dir()
-            .map_err(|error| Failure::usage(unreadable_store_message(path, &error)))?;
-        let mut set_aside: Vec<_> = entries
-            .flatten()
-            .filter(|entry| entry.file_name().to_string_lossy().starts_with("engine.refused-"))
-            .map(|entry| entry.path().display().to_string())
-            .collect();
-        if !set_aside.is_empty() {
-            set_aside.sort();
-            return Err(Failure::usage(format!(
-                "{} contains stores that were set aside; nothing was read. Name one of them: {}",
-                path.display(),
-                set_aside.join(", ")
-            )));
-        }
-        let path = if path.join("engine").is_dir() { path.join("engine") } else { path.to_owned() };
+        let path = find_only_store(path)?;
         // Raise the open file limit, because RocksDB keeps all SSTables open during a scan.
         let _ = getrlimit(Resource::RLIMIT_NOFILE)
             .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
@@ -169,6 +153,28 @@ impl OfflineStoreReader {
             Failure::new(ErrorCode::Internal, unreadable_store_message(&self.path, &error))
         })?
     }
+}
+
+/// Returns the store that `path` stands for. Fails with a list of the stores if there is a choice.
+fn find_only_store(path: &Path) -> Result<PathBuf, Failure> {
+    let entries = |directory: &Path, prefix: &str| {
+        let all = directory.read_dir().into_iter().flatten().flatten();
+        let named = all.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
+        named.map(|entry| entry.path()).collect::<Vec<_>>()
+    };
+    path.read_dir().map_err(|error| Failure::usage(unreadable_store_message(path, &error)))?;
+    let shards = [vec![path.to_owned()], entries(path, "shard-")].concat();
+    let set_aside: Vec<_> = shards.iter().flat_map(|it| entries(it, "engine.refused-")).collect();
+    let engines = shards.iter().map(|shard| shard.join("engine")).filter(|it| it.is_dir());
+    let mut engines: Vec<_> = engines.collect();
+    let (what, mut stores) = match (set_aside.is_empty(), engines.len()) {
+        (true, 0 | 1) => return Ok(engines.pop().unwrap_or_else(|| path.to_owned())),
+        (true, _) => ("a store for each shard; nothing was read. Name each in turn", engines),
+        (false, _) => ("stores that were set aside; nothing was read. Name one of them", set_aside),
+    };
+    stores.sort();
+    let stores: Vec<_> = stores.iter().map(|store| store.display().to_string()).collect();
+    Err(Failure::usage(format!("{} contains {what}: {}", path.display(), stores.join(", "))))
 }
 
 fn unreadable_store_message(path: &Path, error: &io::Error) -> String {

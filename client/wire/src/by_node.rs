@@ -1,0 +1,170 @@
+//! Folds what is reported for each member of the ring into whole nodes, which is what operators see.
+//!
+//! If nodes have one shard, nothing here changes anything.
+
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, btree_map::Entry},
+};
+
+use quorate_ring::{Phase, Shard};
+
+use crate::{
+    job_progress::JobProgress,
+    ring::{PlanNode, RingPlan, RingStatus, TransferRow},
+};
+
+/// Returns the name of a member's node: `db1` for `db1/3`.
+#[must_use]
+pub fn node_of(member: &str) -> &str {
+    Shard::split_member_name(member).0
+}
+
+/// Replaces a member's name by that of its node.
+pub fn rename_to_node(member: &mut String) {
+    member.truncate(node_of(member).len());
+}
+
+/// Returns the nodes of these members, each once.
+#[must_use]
+pub fn node_names(members: &[String]) -> Cow<'_, [String]> {
+    if members.iter().all(|member| node_of(member) == member) {
+        return members.into();
+    }
+    let nodes = members.iter().map(|member| node_of(member).to_owned());
+    merge_rows(nodes, String::clone, |_, _| {}).into()
+}
+
+/// Like [`node_names`], but copies nothing if nodes have one shard.
+#[must_use]
+pub fn into_node_names(members: Vec<String>) -> Vec<String> {
+    if let Cow::Owned(nodes) = node_names(&members) { nodes } else { members }
+}
+
+/// Merges each row into the first one with the same key, and keeps the order.
+pub fn merge_rows<Row, Key: Ord>(
+    rows: impl IntoIterator<Item = Row>,
+    key: impl Fn(&Row) -> Key,
+    merge: impl Fn(&mut Row, Row),
+) -> Vec<Row> {
+    let (mut merged, mut positions) = (Vec::new(), BTreeMap::new());
+    for row in rows {
+        match positions.entry(key(&row)) {
+            Entry::Occupied(at) => merge(&mut merged[*at.get()], row),
+            Entry::Vacant(at) => {
+                at.insert(merged.len());
+                merged.push(row);
+            }
+        }
+    }
+    merged
+}
+
+/// Merges the progress of a job on two shards. The job is as far as the slower one.
+#[must_use]
+pub fn merge_progress(a: Option<JobProgress>, b: Option<JobProgress>) -> Option<JobProgress> {
+    a.into_iter().chain(b).reduce(|a, b| JobProgress {
+        bytes: a.bytes.saturating_add(b.bytes),
+        millionths: a.millionths.min(b.millionths),
+        bytes_per_second: a.bytes_per_second.saturating_add(b.bytes_per_second),
+        seconds_left: a.seconds_left.zip(b.seconds_left).map(|(a, b)| a.max(b)),
+    })
+}
+
+impl RingPlan {
+    /// Returns the plan with one row for each node. A move between two shards of a node then has the same
+    /// `from` and `to`.
+    #[must_use]
+    pub fn by_node(mut self) -> Self {
+        for step in &mut self.moves {
+            rename_to_node(&mut step.from);
+            rename_to_node(&mut step.to);
+        }
+        self.nodes.iter_mut().for_each(|row| rename_to_node(&mut row.name));
+        let sum = |a: Option<u64>, b| Some(a?.saturating_add(b?));
+        let add = |node: &mut PlanNode, shard: PlanNode| {
+            // Only the shards in the new ring have the node's new zone.
+            if shard.weight_after.is_some() {
+                (node.weight_after, node.zone) = (shard.weight_after, shard.zone);
+            }
+            node.weight_before = node.weight_before.or(shard.weight_before);
+            node.before += shard.before;
+            node.after += shard.after;
+            node.moves_in += shard.moves_in;
+            node.moves_out += shard.moves_out;
+            node.bytes_before = sum(node.bytes_before, shard.bytes_before);
+            node.bytes_after = sum(node.bytes_after, shard.bytes_after);
+            node.bytes_in = sum(node.bytes_in, shard.bytes_in);
+        };
+        Self { nodes: merge_rows(self.nodes, |row| row.name.clone(), add), ..self }
+    }
+}
+
+impl RingStatus {
+    /// Returns the status with one row for each node. A node is up if any of its shards is, and then waits
+    /// for those that are down.
+    #[must_use]
+    pub fn by_node(mut self) -> Self {
+        let mut down = BTreeMap::new();
+        for row in &mut self.transfers {
+            let (node, shard) = Shard::split_member_name(&row.node);
+            let is_finished = self.state == Phase::Stable && row.adopted && row.clean;
+            if !row.up && !is_finished {
+                down.insert(node.to_owned(), shard.get());
+            }
+            rename_to_node(&mut row.node);
+            row.unreachable_source.iter_mut().for_each(rename_to_node);
+        }
+        let add = |node: &mut TransferRow, shard: TransferRow| {
+            node.up |= shard.up;
+            node.adopted &= shard.adopted;
+            node.clean &= shard.clean;
+            node.done = node.done.saturating_add(shard.done);
+            node.total = node.total.saturating_add(shard.total);
+            node.bytes = node.bytes.saturating_add(shard.bytes);
+            node.progress = merge_progress(node.progress, shard.progress);
+            node.obstacle = node.obstacle.or(shard.obstacle);
+            node.unreachable_source = node.unreachable_source.take().or(shard.unreachable_source);
+            node.waits_for = node.waits_for.take().or(shard.waits_for);
+        };
+        let mut transfers = merge_rows(self.transfers, |row| row.node.clone(), add);
+        for row in transfers.iter_mut().filter(|row| row.up) {
+            if let Some(shard) = down.get(&row.node) {
+                row.unreachable_source = None;
+                row.waits_for = Some(format!(
+                    "its shard {shard}, which is down. Check the node's setting `shards`, and that \
+                     the shard's port is open"
+                ));
+            }
+        }
+        Self { transfers, ..self }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn write_on_two_shards_of_a_node_names_it_once() {
+        let members = ["db1", "db1/1", "db2/1"].map(str::to_owned);
+        assert_eq!(*node_names(&members), ["db1", "db2"]);
+    }
+
+    #[test]
+    fn node_waits_for_its_shard_that_is_down() {
+        let row = |(node, up): (&str, bool)| TransferRow {
+            node: node.to_owned(),
+            up,
+            adopted: up,
+            total: 3,
+            ..TransferRow::default()
+        };
+        let rows = [("a/1", false), ("a", true), ("b", false), ("b/1", false)].map(row).to_vec();
+        let status = RingStatus { transfers: rows, ..RingStatus::default() }.by_node();
+        let [a, b] = &status.transfers[..] else { panic!("{status:?}") };
+        assert_eq!((&*a.node, a.up, a.adopted, a.total), ("a", true, false, 6));
+        assert!(a.waits_for.as_ref().unwrap().starts_with("its shard 1, which is down"));
+        assert_eq!((b.up, &b.waits_for), (false, &None));
+    }
+}
