@@ -23,4 +23,5 @@ mod load_generator;
 mod packaging;
 mod revocation;
 mod serve;
+mod shards;
 mod typed_buckets;

@@ -747,10 +747,6 @@ impl Host {
         inner.node.state_view().cluster_time_ms(self.clock.now())
     }
 
-    pub(super) fn is_ready(&self) -> bool {
-        self.lock_state().node.state_view().is_ready()
-    }
-
     /// A bucket's value size limit in bytes. `None` if the bucket does not exist.
     pub(super) fn value_bytes_max(&self, bucket: &str) -> Option<usize> {
         Some(self.bucket_info(bucket)?.value_bytes_max as usize)

@@ -21,6 +21,7 @@ mod redis_writes;
 mod request_batching;
 mod ring_change_failover;
 mod rolling_restart;
+mod shards;
 mod sites;
 mod strong_keys;
 

@@ -113,6 +113,16 @@ impl FrameClient {
         credentials: &Credentials,
         alpn: Alpn,
     ) -> Result<Self, String> {
+        Self::try_connect_with_hello(address, credentials, alpn, |_| ()).await
+    }
+
+    /// Like [`try_connect`](Self::try_connect), but lets `edit` change the `Hello`.
+    pub async fn try_connect_with_hello(
+        address: SocketAddr,
+        credentials: &Credentials,
+        alpn: Alpn,
+        edit: impl FnOnce(&mut Hello),
+    ) -> Result<Self, String> {
         let socket = transport::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let keys = EndpointKeys::random().unwrap();
         let config = keys.endpoint_config();
@@ -130,7 +140,8 @@ impl FrameClient {
             last_request_id: 0,
         };
         let mut out = BytesMut::new();
-        let hello = Hello::new(credentials.identity().cluster, "tester", 0);
+        let mut hello = Hello::new(credentials.identity().cluster, "tester", 0);
+        edit(&mut hello);
         frame::append(&mut out, kind::HELLO, 0, &hello).unwrap();
         client.write(&out).await?;
         let reply = client.read().await?;

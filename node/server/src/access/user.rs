@@ -91,3 +91,23 @@ impl fmt::Display for User {
         write!(f, "{kind} of {}", self.principal.name)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_certificate_acts_only_as_shards_of_its_node() {
+        let principal = Principal {
+            name: "db1".to_owned(),
+            role: Role::Read,
+            scoped: false,
+            credential: CredentialId::Certificate(1),
+        };
+        let user = User { principal, auth_method: AuthMethod::NodeCertificate, expires: None };
+        assert_eq!(user.member_name("db1/3"), "db1/3");
+        for other in ["db1", "db2", "db2/3", "db10/3", "db1/0", "db1/03", "db1/16", "db1/3/1", ""] {
+            assert_eq!(user.member_name(other), "db1");
+        }
+    }
+}

@@ -140,7 +140,7 @@ pub(super) fn boot(
         stop,
         budget,
     };
-    // The first shard's checks must pass before the others create or change anything.
+    // The other stores stay untouched if the first belongs to another node, or needs more shards.
     let mut first = startup.open_shard(Shard::FIRST)?;
     let further = startup.open_further_shards()?;
     stores_opened();
@@ -234,7 +234,13 @@ impl NodeStartup<'_> {
         split_brain_recovery::recover_from_wrong_members(config, engine, joiner, now_ms)?;
         bootstrap::check_or_record_site(config, engine, &self.node.site)?;
         let (cluster, response) = (self.cluster_id(), join_response.take());
-        bootstrap::discover_cluster(config, engine, cluster, joiner, membership, response)
+        let found =
+            bootstrap::discover_cluster(config, engine, cluster, joiner, membership, response)?;
+        if !found.is_stored && found.initial_ring.node_count() == 1 {
+            // This is a new cluster, whatever the stores of the further shards remember.
+            split_brain_recovery::mark_further_shards(&config.data_dir)?;
+        }
+        Ok(found)
     }
 
     fn build_shard(

@@ -153,9 +153,11 @@ fn run(
         .then(|| handle_signals(stop.clone(), has_booted.clone()));
     let (_signal_runtime, hangup) = signals.transpose().map_err(ServeError::Start)?.unzip();
     config.validate()?;
-    // Only a check, before any shard is created. Ports that stay closed until the node is ready let clients
-    // fail over immediately.
-    drop(bind_further_shards(config)?);
+    if config.shards > 1 && sockets.is_none() {
+        // Only a check, before any shard is created. Ports that stay closed until the node is ready let
+        // clients fail over immediately.
+        drop((Sockets::bind_sockets(config)?, bind_further_shards(config)?));
+    }
     dns_cache::restore_saved_addresses(&config.data_dir);
     let booted = open_node::boot(config, clock, &stop.gracefully, || {
         if process == StandaloneOrEmbedded::Standalone {
@@ -168,7 +170,8 @@ fn run(
         return Ok(ExitReason::Graceful);
     }
     let booted = booted.map_err(ServeError::reclassify_if_corrupt)?;
-    let sockets = sockets.map_or_else(|| Sockets::bind_sockets(config), Ok)?;
+    let warn = |bound: &Sockets| host_limits::warn_of_small_udp_buffers(&bound.quic);
+    let sockets = sockets.map_or_else(|| Sockets::bind_sockets(config).inspect(warn), Ok)?;
     let further_sockets = bind_further_shards(config)?;
     let runtimes = config.shard_count().iter().map(|shard| build_runtime(config, shard));
     let runtimes = runtimes.collect::<Result<Vec<_>, _>>().map_err(ServeError::Start)?;
@@ -234,7 +237,6 @@ impl Sockets {
         let quic = parse_address(&config.listen)
             .and_then(transport::bind)
             .map_err(bind_error(&config.listen, "listen"))?;
-        host_limits::warn_of_small_udp_buffers(&quic);
         let listen = |address: &String, key| {
             let listener = parse_address(address).and_then(listener::bind);
             listener.map_err(bind_error(address, key))

@@ -167,7 +167,7 @@ pub(super) fn recover_from_wrong_members(
 }
 
 /// Makes the further shards follow the first into its new cluster, even those that the node does not run now.
-fn mark_further_shards(data_dir: &Path) -> Result<(), ServeError> {
+pub(super) fn mark_further_shards(data_dir: &Path) -> Result<(), ServeError> {
     let all = ShardCount::MAX.iter().skip(1).map(|shard| shard_directory(data_dir, shard));
     all.filter(|dir| dir.exists()).try_for_each(|dir| {
         let file = dir.join(WRONG_MEMBERS_MARKER_FILE);

@@ -60,10 +60,13 @@ impl HealthMonitor {
                 observed.extend(self.frontend_certificate_warnings());
             }
             observed.extend(self.host.split_brain_health_warning());
-            log.log_condition_changes(&self.host.apply_inputs_and_send_outputs(|inner, now| {
+            let conditions = self.host.apply_inputs_and_send_outputs(|inner, now| {
                 inner.node.update_host_health(now, observed);
                 inner.node.state_view().health_conditions()
-            }));
+            });
+            log.log_condition_changes(&conditions);
+            let critical = conditions.into_iter().find(|condition| condition.critical);
+            self.host.siblings.critical_condition.store(critical.map(Arc::new));
             self.host.service_changed.notify_one();
             tokio::select! {
                 biased;
@@ -266,9 +269,13 @@ impl Host {
     /// Returns a condition under which this node cannot serve clients, if it has one. Conditions of the
     /// host take precedence over the node's membership.
     pub(crate) fn critical_condition(self: &Arc<Self>) -> Option<NodeCondition> {
-        let conditions =
-            |shard: Arc<Self>| shard.lock_state().node.state_view().health_conditions();
-        self.serving_shards().flat_map(conditions).find(|condition| condition.critical)
+        self.serving_shards().find_map(|shard| {
+            if !Arc::ptr_eq(&shard, self) {
+                return shard.siblings.critical_condition.load().as_deref().cloned();
+            }
+            let all = self.lock_state().node.state_view().health_conditions();
+            all.into_iter().find(|condition| condition.critical)
+        })
     }
 }
 

@@ -30,24 +30,28 @@ pub(crate) struct ServiceStatus {
     pub(crate) reachable: usize,
 }
 
-/// Returns the nodes whose first shard is unreachable. `view` must be that of a first shard.
-fn unreachable_nodes(view: StateView<'_>) -> impl Iterator<Item = &Member> {
+/// Returns the unreachable members among the same `shard` of all nodes, with which a shard shares its keys.
+fn unreachable_peers(view: StateView<'_>, shard: Shard) -> impl Iterator<Item = &Member> {
     let unreachable = view.unreachable_members();
-    view.ring_for_reads().nodes().filter(move |node| unreachable.contains(&node.id))
+    let members = view.ring_for_reads().members().iter();
+    members.filter(move |member| member.shard == shard && unreachable.contains(&member.id))
 }
 
 impl Host {
-    pub(crate) fn service_status(self: &Arc<Self>) -> ServiceStatus {
+    pub(crate) fn service_status(&self) -> ServiceStatus {
         let stages = self.serving_shards().map(|shard| shard.lifecycle_stage());
         let stage = stages.max().unwrap_or(LifecycleStage::Starting);
-        let first = self.first_shard();
-        let inner = first.lock_state();
+        let inner = self.lock_state();
         let view = inner.node.state_view();
         let members = view.ring_for_reads().node_count();
-        ServiceStatus { stage, members, reachable: members - unreachable_nodes(view).count() }
+        let reachable = members - unreachable_peers(view, self.siblings.shard).count();
+        ServiceStatus { stage, members, reachable }
     }
 
     fn lifecycle_stage(&self) -> LifecycleStage {
+        if self.is_ready() {
+            return LifecycleStage::Ready;
+        }
         let inner = self.lock_state();
         let view = inner.node.state_view();
         if view.is_ready() {
@@ -68,7 +72,8 @@ impl Host {
         let inner = first.lock_state();
         let view = inner.node.state_view();
         let needed = view.members_for_serving_majority();
-        let unreachable = unreachable_nodes(view).filter(|node| needed.contains(&node.id));
+        let unreachable =
+            unreachable_peers(view, Shard::FIRST).filter(|node| needed.contains(&node.id));
         let mut names: Vec<_> = unreachable.map(|node| node.name.clone()).collect();
         names.sort_unstable();
         (view.ring_for_reads().shards().whole_nodes(needed.len()), names)

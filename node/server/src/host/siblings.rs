@@ -1,8 +1,8 @@
 //! Connects the shards of one process: picks the shard for a connection and for a request.
 //!
-//! An HTTP or Redis connection is served by the threads of one shard, and uses that shard's limits. Each of its
-//! requests goes to the inbox of the shard that owns the key. Routing reads only atomics, which change with the
-//! ring, so a request never waits for the state machine of a shard that does not serve it. A request that
+//! An HTTP or Redis connection is served by the threads of one shard, and uses that shard's limits and its view of
+//! the cluster. Each of its requests goes to the inbox of the shard that owns the key. Shards read each other's
+//! state only through atomics, so their threads do not wait for each other's state machines. A request that
 //! reaches the wrong shard is merely slower, because any member forwards.
 
 use std::{
@@ -14,9 +14,10 @@ use std::{
     time::Duration,
 };
 
+use arc_swap::ArcSwapOption;
 use quorate_model::format_gate;
-use quorate_ring::{ClusterConfig, NodeId, Ring, Shard, ShardCount, Token};
-use quorate_wire::Request;
+use quorate_ring::{ClusterConfig, NodeId, Phase, Ring, Shard, ShardCount, Token};
+use quorate_wire::{NodeCondition, Request};
 use tokio::{net::TcpStream, runtime::Handle, time::sleep};
 use tokio_util::task::TaskTracker;
 
@@ -28,7 +29,7 @@ const CLUSTER_VERSION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// What a shard knows of the other shards of its process, and what they may read of it without a lock.
 pub(super) struct Siblings {
     me: NodeId,
-    shard: Shard,
+    pub(super) shard: Shard,
     runtime: Handle,
     /// All shards of the process, in order.
     hosts: OnceLock<Box<[Weak<Host>]>>,
@@ -36,6 +37,8 @@ pub(super) struct Siblings {
     /// The number of shards in the ring that serves reads. Zero while this shard is not in that ring.
     ring_shards: AtomicU8,
     is_ready: AtomicBool,
+    /// The result of the last health check.
+    pub(super) critical_condition: ArcSwapOption<NodeCondition>,
 }
 
 impl Siblings {
@@ -49,6 +52,7 @@ impl Siblings {
             ring_seed: ring.seed(),
             ring_shards: AtomicU8::new(0),
             is_ready: AtomicBool::new(false),
+            critical_condition: ArcSwapOption::empty(),
         }
     }
 
@@ -90,6 +94,10 @@ impl Host {
 
     pub(crate) fn is_first_shard(&self) -> bool {
         self.siblings.shard == Shard::FIRST
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        self.siblings.is_ready.load(Relaxed)
     }
 
     /// The runtime whose threads work for this shard.
@@ -195,5 +203,7 @@ impl Host {
 
 /// Returns the number of shards that each node must run under this configuration.
 pub(crate) fn shards_in_either_ring(config: &ClusterConfig) -> ShardCount {
-    config.old_ring.iter().map(Ring::shards).fold(config.ring.shards(), Ord::max)
+    // A stable configuration still remembers its previous ring.
+    let old = config.old_ring.iter().filter(|_| config.phase != Phase::Stable);
+    old.map(Ring::shards).fold(config.ring.shards(), Ord::max)
 }

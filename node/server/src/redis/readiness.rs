@@ -46,15 +46,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Whether this node is ready for Redis clients.
+#[derive(Clone)]
 pub(super) struct Readiness {
-    /// The node's first shard.
     host: Arc<Host>,
     /// The name of the bucket behind each Redis database.
     buckets: Vec<String>,
     pub(super) address: ClientFacingAddress,
     stop: CancellationToken,
     /// Cancelled to close the open connections. A new token replaces it when connections may stay again.
-    closing: Mutex<CancellationToken>,
+    closing: Arc<Mutex<CancellationToken>>,
     is_drained: watch::Sender<bool>,
 }
 
@@ -69,10 +69,15 @@ impl Readiness {
             host,
             buckets,
             address,
-            closing: Mutex::new(stop.child_token()),
+            closing: Arc::new(Mutex::new(stop.child_token())),
             stop,
             is_drained: watch::Sender::new(false),
         }
+    }
+
+    /// Returns the same state, for the connections that `shard` serves.
+    pub(super) fn for_shard(&self, shard: Arc<Host>) -> Self {
+        Self { host: shard, ..self.clone() }
     }
 
     fn lock_close_signal_mutex(&self) -> MutexGuard<'_, CancellationToken> {
@@ -108,7 +113,7 @@ impl Readiness {
         service: ServiceStatus,
         buckets: &[String],
     ) -> Result<(), Reply> {
-        let name = &self.host.name;
+        let name = self.host.node_name();
         Err(Reply::Error(match service.stage {
             LifecycleStage::Starting => {
                 format!("LOADING {name} has just started and is not ready yet")
@@ -130,7 +135,7 @@ impl Readiness {
         if self.host.has_quorum_in_any_bucket(buckets).unwrap_or(members < 2 * reachable) {
             return Ok(());
         }
-        let name = &self.host.name;
+        let name = self.host.node_name();
         Err(Reply::Error(format!(
             "CLUSTERDOWN {name} reaches only {reachable} of {members} nodes, and has no quorum: \
              use another node, or start the others"

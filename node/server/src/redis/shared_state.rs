@@ -104,7 +104,6 @@ impl RedisFrontend {
         let channels = Arc::new(SubscriptionRegistry::new(first.node_budget(), on_limit));
         let readiness =
             Readiness::new(first.clone(), buckets.clone(), address.clone(), stop.clone());
-        let readiness = Arc::new(readiness);
         let stats = Arc::new(Stats::new(*seed));
         let scripts = settings.scripts.then(|| Arc::new(CompiledScripts::new()));
         let wait_queues = Arc::new(WaitQueues::new());
@@ -113,7 +112,7 @@ impl RedisFrontend {
         let [slowlog_reset_ms, last_session_id] = [0, 0].map(AtomicU64::new).map(Arc::new);
         let frontend = |(host, number): (Arc<Host>, u64)| Self {
             channels: channels.clone(),
-            readiness: readiness.clone(),
+            readiness: Arc::new(readiness.for_shard(host.clone())),
             stats: stats.clone(),
             scripts: scripts.clone(),
             wait_queues: wait_queues.clone(),
