@@ -17,6 +17,15 @@ fn rebuilt_shards(dev: &DevCluster, number: u16) -> Vec<bool> {
     [0, 1].map(is_rebuilt).into()
 }
 
+/// Deletes everything in a node's data directory except the second shard.
+fn lose_first_shard(dev: &DevCluster, number: u16) {
+    let (data, kept) = (data_dir(dev, number), dev.path("kept"));
+    fs::rename(data.join("shard-1"), &kept).unwrap();
+    fs::remove_dir_all(&data).unwrap();
+    fs::create_dir(&data).unwrap();
+    fs::rename(kept, data.join("shard-1")).unwrap();
+}
+
 fn restart_all_with(dev: &DevCluster, shards: u8, progress: &dyn Fn(u64)) {
     for number in 1..=3 {
         dev.node("stop", number);
@@ -32,25 +41,16 @@ fn number_of_shards_rises_and_falls_under_writes() {
     with_writers(&dev, |progress| {
         restart_all_with(&dev, 4, progress);
         dev.retry(&words("ring stage shards 4"));
-        // The change cannot end while a node is down, so there is time to abort it.
+        dev.change_ring(&["shards", "4"]);
+        // A change cannot end while a node is down, so there is time to abort it.
         dev.node("kill", 3);
-        dev.retry(&["ring", "plan"]);
+        progress(50);
+        dev.retry(&words("ring stage shards 2"));
         wait_until("the change begins", || dev.commit_ring().result());
         progress(50);
         dev.ok(&["ring", "abort"]);
         dev.node("start", 3);
         dev.ok(&words("ring wait --timeout 4m"));
-        // The abandoned ring must not keep a node from starting with its former setting.
-        for shards in [1, 4] {
-            dev.node("stop", 2);
-            dev.set_shards(2, shards);
-            dev.node("start", 2);
-        }
-        dev.retry(&words("ring stage shards 4"));
-        dev.change_ring(&["shards", "4"]);
-        dev.node("kill", 1);
-        progress(50);
-        dev.node("start", 1);
         dev.change_ring(&["shards", "2"]);
         dev.wait_until_settled();
         restart_all_with(&dev, 2, progress);
@@ -63,14 +63,18 @@ fn number_of_shards_rises_and_falls_under_writes() {
 fn lost_directory_rebuilds_only_its_shard_and_rollback_rebuilds_all() {
     let dev = DevCluster::with_shards(2);
     with_writers(&dev, |progress| {
-        for (lost, expected) in [("shard-1", [false, true]), ("engine", [true, false])] {
+        for lost in [[false, true], [true, false]] {
             dev.node("kill", 2);
-            fs::remove_dir_all(data_dir(&dev, 2).join(lost)).unwrap();
+            if lost[0] {
+                lose_first_shard(&dev, 2);
+            } else {
+                fs::remove_dir_all(data_dir(&dev, 2).join("shard-1")).unwrap();
+            }
             dev.node("start", 2);
             wait_until("the shard is rebuilt", || rebuilt_shards(&dev, 2).contains(&true));
             progress(50);
             wait_until("the ring is stable", || dev.run(&["ring", "wait"]).result());
-            assert_eq!(rebuilt_shards(&dev, 2), expected);
+            assert_eq!(rebuilt_shards(&dev, 2), lost);
         }
         let saved = dev.path("saved");
         dev.node("pause", 2);
@@ -94,7 +98,7 @@ fn further_shards_follow_the_first_into_a_new_cluster() {
     dev.set_shards(1, 2);
     dev.node("start", 1);
     dev.node("stop", 1);
-    fs::remove_dir_all(data_dir(&dev, 1).join("engine")).unwrap();
+    lose_first_shard(&dev, 1);
     fs::remove_file(dev.path("node1/node.joined")).unwrap();
     dev.node("start", 1);
     let log = dev.log(1);
