@@ -40,6 +40,8 @@ QUORATE = os.path.abspath(shutil.which(_program) or _program)
 # Above the ports of tests/process/harness, and below those of outgoing connections, which could take the
 # port of a killed node before the node restarts.
 PORTS = range(31_000, 32_760, 10)
+# With `--shards`, `quorate dev` gives each node this many QUIC ports.
+SHARDS_MAX = 16
 MARKER = "LAUNCHER_CLUSTER"
 _until_exit = ExitStack()
 
@@ -108,6 +110,7 @@ class Cluster:
         self.profile = self.directory / "client.toml"
         self.variables = {MARKER: secrets.token_hex(8), "QUORATE_PROFILE": str(self.profile)}
         self._ports = ExitStack()
+        self._quic_step = SHARDS_MAX if "--shards" in options else 1
         job = json.dumps([self.variables[MARKER], str(self.work), work is None, logs and str(logs)])
         # In a session of its own, because Ctrl-C and `timeout` signal the whole process group.
         self._watchdog = subprocess.Popen(
@@ -115,8 +118,8 @@ class Cluster:
         )
         try:
             if not self.profile.exists():
-                first = reserve_ports(3 * nodes_max, self._ports)
-                for index, flag in enumerate(["--base-port", "--base-http", "--base-redis"]):
+                first = reserve_ports((2 + self._quic_step) * nodes_max, self._ports)
+                for index, flag in enumerate(["--base-http", "--base-redis", "--base-port"]):
                     options += f" {flag} {first + index * nodes_max}"
             started = json.loads(self.dev(f"--detach --output json {options}"))
         except BaseException:
@@ -177,11 +180,11 @@ class Cluster:
         self.configure(node, **settings)
         self.dev("node start", node)
 
-    def _port(self, kind: str, node: Node) -> int:
-        return int(self._first_node[kind].rpartition(":")[2]) + _number(node) - 1
+    def _port(self, kind: str, node: Node, step: int = 1) -> int:
+        return int(self._first_node[kind].rpartition(":")[2]) + (_number(node) - 1) * step
 
     def quic_port(self, node: Node = 1) -> int:
-        return self._port("address", node)
+        return self._port("address", node, self._quic_step)
 
     def http_port(self, node: Node = 1) -> int:
         return self._port("http", node)
@@ -208,11 +211,12 @@ class Cluster:
             raise Failed(f"{node} does not serve {path}: {error}") from error
 
     def metrics(self, node: Node, timeout: float = 60) -> dict[str, float]:
-        """Returns the metrics without their prefix: each series, and under its bare name the sum of all."""
+        """Returns the metrics without their prefix: each series, its sum over shards, and under its name the sum of all."""
         metrics: dict[str, float] = {}
         text = self.page(node, "/metrics", timeout)
         for name, labels, value in re.findall(r"(?m)^quorate_(\w+)(\{.*\})? (\S+)$", text):
-            for series in {name, name + labels}:
+            of_node = re.sub(r'(?<={)shard="\d+",?|,shard="\d+"', "", labels).removesuffix("{}")
+            for series in {name, name + labels, name + of_node}:
                 metrics[series] = metrics.get(series, 0) + float(value)
         return metrics
 

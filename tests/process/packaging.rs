@@ -85,7 +85,8 @@ fn packaging_files_agree_on_data_dir_user_and_ports() {
     let port = |address: &str| address.rsplit_once(':').unwrap().1.to_owned();
     let quic = port(&config.listen);
     let http = port(&config.http);
-    assert!(CONTAINERFILE.contains(&format!("EXPOSE {quic}/udp {http}/tcp\n")));
+    let last = quic.parse::<u16>().unwrap() + u16::from(quorate_ring::SHARDS_MAX) - 1;
+    assert!(CONTAINERFILE.contains(&format!("EXPOSE {quic}-{last}/udp {http}/tcp\n")));
     let defaults = help(&["dev", "--help"]);
     assert!(defaults.contains(&format!("{quic} if not given")), "{defaults}");
 }

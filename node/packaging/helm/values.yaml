@@ -7,10 +7,13 @@ image:
 
 # The number of nodes. README.md says how to change it.
 replicas: 3
+# The number of shards in each node: 1, 2, 4, 8 or 16. Allow about four cores for each. See README.md.
+shards: 1
 
 # The next four values are fixed when the cluster is bootstrapped. Never change them afterwards.
 # The number of initial members: the nodes of the first installation.
 founders: 3
+# For a new cluster with several shards, use 256 for each shard.
 partitions: 256
 # Values of the label zoneLabel, such as [eu-west-1a, eu-west-1b, eu-west-1c], assigned round-robin.
 zones: []
@@ -38,7 +41,7 @@ backup:
   serviceAccountName: default
   resources: {}
 
-# A node uses half of the memory limit, unless `settings` sets `memory`. It needs at least 512 MiB.
+# A node uses half of the memory limit, unless `settings` sets `memory`. It needs at least 512 MiB for each shard.
 resources:
   requests: { cpu: 500m } # the memory request defaults to the limit
   limits: { memory: 2Gi }

@@ -19,6 +19,7 @@ GC_SECONDS = 4 * 60
 # How long any state may take to arrive. It only bounds a hang, so it is far above the time that a slow machine needs.
 DEADLINE = 600
 NODES_MAX = 30
+SHARD_MEMORY_MIB = 512
 
 eventually = partial(launcher.eventually, seconds=DEADLINE)
 
@@ -28,11 +29,13 @@ def zone_of(node):
 
 
 class Cluster(launcher.Cluster):
-    def __init__(self, binary, size, logs, work=None):
+    def __init__(self, binary, size, logs, work=None, shards=None):
         options = f"--nodes {size} --zones {min(size, ZONES)} --engine rocksdb"
+        options += f" --shards {shards}" if shards else ""
         super().__init__(options, binary=binary, nodes_max=NODES_MAX, work=work, logs=logs)
         self.members = [f"n{number + 1}" for number in range(size)]
         self.nodes_created = size
+        self.shards = shards or 1
         # The nodes that a fault affects at the moment. Commands avoid them, as an operator would.
         self.impaired = set()
         # Every write acknowledged before this time has reached all its replicas.
@@ -114,6 +117,12 @@ class Cluster(launcher.Cluster):
         self.nodes_created += 1
         self.shorten_tombstone_age(node)
         return node
+
+    def configure_shards(self, shards):
+        """Changes the setting of all nodes. That includes former members, because `dev add` copies it from n1."""
+        self.shards = shards
+        for number in range(self.nodes_created):
+            self.configure(number + 1, shards=shards, memory=f"{shards * SHARD_MEMORY_MIB}MiB")
 
     def unreachable_nodes(self):
         """Returns the members that a healthy member cannot reach."""

@@ -143,7 +143,7 @@ class Faults:
             event.evidence = f"{FLIPPED_BITS} bits in {table.name}; the node reported the corruption"
 
     def flip_bits(self, node):
-        tables = {path: path.stat().st_size for path in (self.cluster.home(node) / "data/engine").glob("*.sst")}
+        tables = {path: path.stat().st_size for path in self.cluster.home(node).glob("data/**/engine/*.sst")}
         table = self.rng.choice(sorted(path for path, size in tables.items() if size >= max(tables.values()) / 2))
         contents = bytearray(table.read_bytes())
         # The data blocks come first. A corrupt footer would be a different fault.
@@ -201,21 +201,42 @@ class Faults:
             self.change_ring(changes, {*self.cluster.members, replacement} - {node}, outage)
             event.evidence = f"the node was removed with `--dead`, and {replacement} owns partitions"
 
+    def double_shards(self, outage):
+        """Follows node/docs/how-to/shards.md."""
+        cluster, shards = self.cluster, 2 * self.cluster.shards
+        with self.event("double shards") as event:
+            cluster.configure_shards(shards)
+            self.rolling_restart()
+            self.change_ring([["shards", shards]], set(cluster.members), outage)
+            event.evidence = f"all {shards} shards of every node own partitions"
+
+    def rolling_restart(self):
+        for node in self.rng.sample(self.cluster.members, len(self.cluster.members)):
+            with self.during("restart", [node], ["node", "stop", node], lambda: self.cluster.start(node)):
+                pass
+            self.cluster.converge()
+
     def change_ring(self, changes, members, outage):
         """Commits the changes, and interrupts the transfers with an outage."""
+        count = self.cluster.shards
+        shards = {f"{node}/{shard}".removesuffix("/0") for node in members for shard in range(count)}
+        show = ["ring", "show", *(["--shards"] if count > 1 else [])]
         for change in changes:
             self.cluster.retry("ring", "stage", *change)
 
         def is_committed():
             with suppress(Failed):  # A commit that times out may still take effect.
                 self.cluster.cli("ring", "commit", self.cluster.cli("ring", "plan").get("digest"))
-            ring = self.cluster.cli("ring", "show")
-            return ring["state"] != "stable" or owners(ring) == members
+            ring = self.cluster.cli(*show)
+            return ring["state"] != "stable" or owners(ring) == shards
 
         def is_complete():
-            ring = self.cluster.cli("ring", "show")
-            return ring["state"] == "stable" and owners(ring) == members
+            ring = self.cluster.cli(*show)
+            return ring["state"] == "stable" and owners(ring) == shards
 
+        # A commit needs all new members to be up, and every node has some if the shards change.
+        if changes[0][0] == "shards":
+            eventually("the ring change is committed", is_committed)
         # Every member takes part in the change, so it cannot end before the outage does.
         with self.outage(outage):
             eventually("the ring change is committed", is_committed)
@@ -229,10 +250,8 @@ class Faults:
         with self.event("upgrade") as event:
             before = cluster.retry("cluster", "status")["cluster_version"]
             cluster.binary = binary
-            for node in self.rng.sample(cluster.members, len(cluster.members)):
-                with self.during("restart", [node], ["node", "stop", node], lambda: cluster.start(node)):
-                    pass
-                cluster.converge()
+            self.rolling_restart()
+            for node in cluster.members:
                 if not Path(cluster.process(node), "exe").samefile(binary):
                     raise Failed(f"{node} does not run {binary}")
             after = cluster.retry("cluster", "finalize", "--yes")["cluster_version"]

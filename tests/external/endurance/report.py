@@ -35,7 +35,8 @@ def overview(run):
     rows += [["Upgraded from", describe_binary(options.old) if options.old else "no upgrade was requested"]]
     rows += [["Seed", options.seed]]
     rows += [["Duration", f"{clock(time.time() - run.began)}, for `--minutes {options.minutes:g}`"]]
-    rows += [["Cluster", "five nodes in three zones on one machine, each with RocksDB and 512 MiB of `memory`"]]
+    rows += [["Cluster", "five nodes in three zones on one machine, with RocksDB and 512 MiB of `memory` per shard"]]
+    rows += [["Shards", f"{options.shards}, then {2 * options.shards} after a rolling restart" if options.shards else 1]]
     megabytes = run.bulk.records * bulk.VALUE_BYTES / 1e6
     rows += [["Bulk data", f"{run.bulk.records:,} records of {bulk.VALUE_BYTES:,} bytes ({megabytes:,.0f} MB)"]]
     if run.live_keys is not None:

@@ -21,7 +21,7 @@ class Resource:
     # Between two periods, the mean may grow by this share plus this amount.
     growth: float = 0
     slack: float = 0
-    # The size of a pool that grows on demand and never shrinks. The mean may grow up to that size.
+    # The size of a pool in each shard that grows on demand and never shrinks. The mean may grow up to that size.
     pool_size: int = 0
 
     @property
@@ -82,7 +82,7 @@ class Sampler:
     def sample(self, node):
         metrics, status = self.cluster.metrics(node, timeout=1), self.cluster.process_status(node)
         process = self.cluster.process(node)
-        threads = [path.read_text().strip() for path in process.glob("task/*/comm")]
+        threads = [path.read_text().strip().split("/")[0] for path in process.glob("task/*/comm")]
         return [
             int(status["VmRSS"]) / 1024,
             len(os.listdir(process / "fd")),
@@ -108,5 +108,6 @@ class Sampler:
     def compare(self, resource, node, earlier, later, tolerance=1):
         """Returns whether the node's mean has levelled off between two periods, and a description."""
         before, after = (mean_during(self.series[resource][node], period) for period in (earlier, later))
-        is_level = after <= (resource.pool_size or before + tolerance * (before * resource.growth + resource.slack))
+        pools = resource.pool_size * self.cluster.shards
+        is_level = after <= (pools or before + tolerance * (before * resource.growth + resource.slack))
         return is_level, f"{node} {before:,.0f} → {after:,.0f}{'' if is_level else ' (grows)'}"

@@ -47,7 +47,7 @@ def check_manifests():
     everything = [
         *[ZONES, "replicas=7", "founders=5", "redis=true", "separateMachines=false", "secretName=keys"],
         *["storage.className=ssd", "nodeSelector.disk=ssd", "podAnnotations.a=b", "allowedHosts={db}"],
-        "httpOrigins={https://shop.example}",
+        *["httpOrigins={https://shop.example}", "shards=2"],
     ]
     for version, values, sizes in [("1.25", [], [3]), ("1.35", everything, [3, 2, 2])]:
         output("helm", "lint", "--strict", CHART, *flags(values))
@@ -67,10 +67,11 @@ def check_manifests():
             assert matches(policy["podSelector"]["matchLabels"], labels)
             ports = spec["template"]["spec"]["containers"][0]["ports"]
             ports = [{"port": at["containerPort"], "protocol": at.get("protocol", "TCP")} for at in ports]
-            assert (nodes["ports"], clients["ports"]) == (ports[:1], ports)
+            quic = [{"port": 7400 + shard, "protocol": "UDP"} for shard in range(2 if values else 1)]
+            assert (nodes["ports"], clients["ports"]) == (quic, ports) and ports[: len(quic)] == quic
             assert matches(budget["selector"]["matchLabels"], labels)
             assert [other for other in sets if matches(other["selector"]["matchLabels"], labels)] == [spec]
-    assert policies(render("networkPolicy.clients=null"))[0]["ingress"] == [nodes]
+    assert policies(render("networkPolicy.clients=null", "shards=2"))[0]["ingress"] == [nodes]
     assert policies(render("networkPolicy.enabled=false")) == []
     both = render("redisScripts=true") + render("redisScripts=false")
     with_scripts, without = [each["spec"]["template"] for each in both if each["kind"] == "StatefulSet"]
@@ -79,8 +80,12 @@ def check_manifests():
     monitor, pod = kinds["PodMonitor"], kinds["StatefulSet"]["spec"]["template"]
     assert monitor["metadata"]["labels"]["team"] == "db"
     assert monitor["spec"]["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
+    limit = "shards=4,resources.limits.memory="
+    for enough in ["4Gi", "4096Mi", "4.3G", "4294967296", "null", '3Gi,settings=memory = "2GiB"']:
+        render(limit + enough)
+    shards = ["shards=3", "shards=2,partitions=8", *(limit + less for less in ["2Gi", "4095Mi", "4G", "4294967295"])]
     zones = ["zones={a,a}", "zones={a,b,c,d}"]
-    for wrong in ["replicas=2", "replicaCount=5", "partitions=100", "storage.size=20GB", *zones]:
+    for wrong in ["replicas=2", "replicaCount=5", "partitions=100", "storage.size=20GB", *zones, *shards]:
         result = subprocess.run(["helm", "template", CHART, "--set", wrong], capture_output=True)
         assert result.returncode != 0, wrong
 
@@ -237,6 +242,16 @@ def check_pods(cluster):
     cluster.delete("orders-a-0", gracefully=True)
     shutil.rmtree(cluster.dir / "volumes/orders-a-0")
     cluster.reconcile()
+    check_all_serve(cluster, "first")
+
+    print("the shards are doubled", flush=True)
+    cluster.apply(render(ZONES, *SMALL, "replicas=4", "shards=2", 'settings=drain_grace = "0s"\nmemory = "1GiB"'))
+    for name in list(cluster.pods):
+        cluster.delete(name, gracefully=True)
+        cluster.reconcile()
+    wait_until("the change is staged", lambda: quorate("ring stage shards 2"))
+    quorate(f"--timeout 3m ring commit {quorate('ring plan')['digest']}")
+    quorate("ring wait")
     check_all_serve(cluster, "first")
 
 

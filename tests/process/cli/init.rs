@@ -281,6 +281,24 @@ fn ca_rotation_steps_are_ordered_and_repeatable() {
 }
 
 #[test]
+fn init_writes_shards_and_passes_them_on_to_added_nodes() {
+    let dir = tempfile::tempdir().unwrap();
+    let run = |line: &str| run_in(dir.path(), &words(line));
+    let config = |node| read_config(&dir.path().join(format!("cluster/{node}/node.toml"))).unwrap();
+    let init = words("init a b:7500 b:7508,name=c --shards 8");
+    let printed = quorate_in(dir.path()).args(init).output().unwrap().stdout;
+    let printed = String::from_utf8(printed).unwrap();
+    for advice in ["a:7400  UDP ports 7400 to 7407", "7508 to 7515", "at least 4 GiB"] {
+        assert!(printed.contains(advice), "{printed}");
+    }
+    assert_eq!((config("c").shards, config("c").cluster.partitions), (8, 2048));
+
+    assert!(run("init --add a:7407,name=d").json.to_string().contains("at least 8 apart"));
+    assert_eq!((run("init --add d").exit, run("init --add e --shards 16").exit), (0, 0));
+    assert_eq!((config("d").shards, config("e").shards), (8, 16));
+}
+
+#[test]
 fn init_writes_sites_zones_and_aliases_without_overwriting() {
     let dir = tempfile::tempdir().unwrap();
     let run = |line: &str| run_in(dir.path(), &words(line));
@@ -293,6 +311,10 @@ fn init_writes_sites_zones_and_aliases_without_overwriting() {
         "a b,zone=",
         "a --partitions 100",
         "a --alias http://db",
+        "a b --shards 3",
+        "a b --shards 4 --partitions 16",
+        "a:7400 a:7403,name=b --shards 4",
+        "a:65530,http=80 b --shards 8",
     ] {
         assert_eq!(run(&format!("init {bad}")).code(), "invalid_argument", "{bad}");
         assert!(!dir.path().join("cluster").exists(), "{bad}");

@@ -80,7 +80,7 @@ impl DevCluster {
 
     /// Starts three nodes with up to four `shards` each, and waits until they have settled.
     pub fn with_shards(shards: u8) -> Self {
-        // `quorate dev` has no option for shards, so this reuses only its files.
+        // `quorate dev --shards` needs more ports than a test has, so this reuses only the files.
         let mut dev = Self::start();
         dev.ok(&["dev", "stop"]);
         let spaced = dev.ports.with_room_for_shards();

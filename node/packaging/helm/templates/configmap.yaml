@@ -36,6 +36,10 @@ data:
     {{- end }}
     http_allowed_hosts = {{ concat $hosts (list .host (printf "%s.%s-nodes" .name $service)) | toJson }}
     data_dir = "/var/lib/quorate/data"
+    {{- if gt (int $.Values.shards) 1 }}
+    {{- include "quorate.checkShards" $ }}
+    shards = {{ int $.Values.shards }}
+    {{- end }}
     {{- if ge $k (len $initialMembers) }}
     join = [{{ range $initialMembers }}"{{ .host }}:7400", {{ end }}]
     {{- else if and $via (ne $via .host) }}

@@ -18,12 +18,16 @@ spec:
             matchLabels: {{- include "quorate.backupSelector" . | nindent 14 }}
         {{- end }}
       ports:
-        - { port: 7400, protocol: UDP }
+        {{- range include "quorate.quicPorts" $ | fromJsonArray }}
+        - { port: {{ .port }}, protocol: UDP }
+        {{- end }}
     {{- /* An empty `from` would admit everybody. */}}
     {{- with .Values.networkPolicy.clients }}
     - from: {{ toJson . }}
       ports:
-        - { port: 7400, protocol: UDP }
+        {{- range include "quorate.quicPorts" $ | fromJsonArray }}
+        - { port: {{ .port }}, protocol: UDP }
+        {{- end }}
         - { port: 8400, protocol: TCP }
         {{- if $.Values.redis }}
         - { port: 6379, protocol: TCP }

@@ -10,7 +10,9 @@ spec:
   publishNotReadyAddresses: true
   selector: {{- include "quorate.selector" . | nindent 4 }}
   ports:
-    - { name: quic, port: 7400, targetPort: quic, protocol: UDP }
+    {{- range include "quorate.quicPorts" $ | fromJsonArray }}
+    - { name: {{ .name }}, port: {{ .port }}, targetPort: {{ .name }}, protocol: UDP }
+    {{- end }}
     - { name: http, port: 8400, targetPort: http }
 ---
 # Routes HTTP and Redis clients to any ready node.

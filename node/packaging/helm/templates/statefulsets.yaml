@@ -90,7 +90,9 @@ spec:
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
           ports:
-            - { name: quic, containerPort: 7400, protocol: UDP }
+            {{- range include "quorate.quicPorts" $ | fromJsonArray }}
+            - { name: {{ .name }}, containerPort: {{ .port }}, protocol: UDP }
+            {{- end }}
             - { name: http, containerPort: 8400 }
             {{- if .Values.redis }}
             - { name: redis, containerPort: 6379 }

@@ -264,6 +264,9 @@ impl Link {
             TrafficClass::Data => (&self.data, "data"),
             TrafficClass::Bulk => (&self.bulk, "bulk"),
         };
+        for _ in messages.iter().filter(|message| matches!(message, Message::Forward(_))) {
+            metrics.forwarded.inc();
+        }
         let mut large = None;
         let pushed = send_queue.try_push(|buffer| {
             let start = buffer.len();

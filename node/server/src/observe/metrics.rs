@@ -141,6 +141,7 @@ pub(crate) struct Metrics {
     pub(crate) undecodable_messages: Counter,
     pub(crate) cancels: Counter,
     pub(crate) messages_sent: Counter,
+    pub(crate) forwarded: Counter,
     pub(crate) background: BackgroundMetrics,
     pub(crate) hints: HintMetrics,
     pub(crate) buckets: BucketMetricFamilies,
@@ -281,6 +282,7 @@ impl Metrics {
             ),
             cancels: counter("requests_cancelled", "Requests cancelled by clients"),
             messages_sent: counter("peer_messages_sent", "Frames sent to peers, excluding gossip"),
+            forwarded: counter("requests_forwarded", "Requests passed on to another coordinator"),
             undecodable_messages: counter(
                 "peer_messages_unknown",
                 "Messages that could not be decoded",

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_ring::{DEFAULT_SITE_NAME, Member, SiteCounts};
+use quorate_ring::{DEFAULT_SITE_NAME, Member, ShardCount, SiteCounts};
 use quorate_server::{
     config::{EngineSetting, MemberConfig},
     simulated_network::partition::PartitionSides,
@@ -21,7 +21,7 @@ use quorate_wire::ErrorCode;
 
 use super::{
     network_partition,
-    node::{DevNode, group_by_site},
+    node::{DevNode, group_by_site, quic_ports_per_node},
 };
 use crate::cli::{
     failure::Failure,
@@ -70,6 +70,13 @@ fn engine_toml_line(engine: Option<EngineSetting>) -> String {
     engine.map_or_else(String::new, |engine| format!("engine = \"{}\"\n", engine.0))
 }
 
+/// Returns the settings for the shards, and for the least memory that they need.
+fn shards_toml_lines(shards: Option<ShardCount>) -> String {
+    let memory = 512 * shards.map_or(1, |shards| u32::from(shards.get()));
+    let shards = shards.map_or_else(String::new, |shards| format!("shards = {shards}\n"));
+    format!("{shards}memory = \"{memory}MiB\"\n")
+}
+
 fn cors_origins_toml_line(origins: &[String]) -> String {
     if origins.is_empty() {
         return String::new();
@@ -100,6 +107,7 @@ impl DevTopology {
         for (flag, differs) in [
             ("--sites", self.sites.is_some() && self.sites != node_counts_by_site(nodes)),
             ("--engine", self.engine.is_some() && self.engine != first.engine),
+            ("--shards", self.shards.is_some() && self.shards != first.shards),
             ("--delay", self.delay.is_some() && self.delay != first.delay),
             (
                 "--http-origins",
@@ -139,6 +147,7 @@ impl DevTopology {
             nodes: self.nodes.or_else(|| nodes.ok()),
             sites: self.sites.clone().or(sites),
             engine: self.engine.or(first.engine),
+            shards: self.shards.or(first.shards),
             delay: self.delay.or(first.delay),
             base_port: Some(self.base_port.unwrap_or(quic)),
             base_http: Some(self.base_http.unwrap_or(http)),
@@ -166,12 +175,12 @@ impl DevTopology {
     }
 
     fn ports_of_node(&self, number: u16) -> Result<NodePorts, Failure> {
-        let port = |base: u16| {
-            let port = base.checked_add(number - 1);
+        let port = |base: u16, step: u16| {
+            let port = base.checked_add((number - 1) * step);
             let message = || {
                 format!(
-                    "{number} ports starting at {base} would exceed port 65535; choose a lower \
-                     base port"
+                    "{} ports starting at {base} would exceed port 65535; choose a lower base port",
+                    number * step
                 )
             };
             port.ok_or_else(|| Failure::usage(message()))
@@ -179,9 +188,9 @@ impl DevTopology {
         let base = self.base_port.unwrap_or(7400);
         let below = if base > REDIS_PORT_OFFSET { base - REDIS_PORT_OFFSET } else { 6400 };
         Ok(NodePorts {
-            quic: port(base)?,
-            http: port(self.base_http.unwrap_or(8400))?,
-            redis: port(self.base_redis.unwrap_or(below))?,
+            quic: port(base, quic_ports_per_node(self.shards))?,
+            http: port(self.base_http.unwrap_or(8400), 1)?,
+            redis: port(self.base_redis.unwrap_or(below), 1)?,
         })
     }
 }
@@ -295,12 +304,15 @@ impl DevDirectory {
                 weight: 1,
             }));
         }
-        let cluster = format!("\n[cluster]\nname = \"dev\"\npartitions = 256\n{members}");
+        let partitions =
+            toml_snippets::default_partitions(topology.shards.unwrap_or(ShardCount::ONE));
+        let cluster = format!("\n[cluster]\nname = \"dev\"\npartitions = {partitions}\n{members}");
         for number in 1..=topology.node_count() {
             self.create_node_files(
                 number,
                 topology.ports_of_node(number)?,
                 &topology.zone_of_node(number),
+                topology.shards,
                 &format!(
                     "{}{}{}{}redis_multi = \"{}\"\n",
                     engine_toml_line(topology.engine),
@@ -328,6 +340,7 @@ impl DevDirectory {
         number: u16,
         ports: NodePorts,
         zone: &str,
+        shards: Option<ShardCount>,
         before: &str,
         after: &str,
     ) -> Result<(), Failure> {
@@ -338,11 +351,12 @@ impl DevDirectory {
         let NodePorts { quic, http, redis } = ports;
         let cut = network_partition::NETWORK_PARTITION_FILE;
         let tls = toml_snippets::TLS_SECTION;
+        let shards = shards_toml_lines(shards);
         let text = format!(
             "name = \"n{number}\"\nlisten = \"127.0.0.1:{quic}\"\n\
              http = \"127.0.0.1:{http}\"\nredis = \"127.0.0.1:{redis}\"\n\
              data_dir = \"data\"\nzone = \"{zone}\"\n\
-             memory = \"512MiB\"\ndrain_grace = \"0s\"\n\
+             {shards}drain_grace = \"0s\"\n\
              dev_cut_file = \"../{cut}\"\n{before}{tls}{after}"
         );
         Ok(fs::write(home.join("node.toml"), text)?)
@@ -359,7 +373,7 @@ impl DevDirectory {
             let mut groups = BTreeMap::<_, Vec<_>>::new();
             for node in &nodes {
                 let group = if sites.len() > 1 { &node.site } else { &node.zone };
-                groups.entry(group).or_default().push(node.quic);
+                groups.entry(group).or_default().extend(node.shard_addresses());
             }
             let text = PartitionSides(groups.into_values().collect()).to_string();
             replace_file(&self.dir.join(network_partition::SITES_FILE), text.as_bytes(), 0o644)?;
@@ -386,14 +400,14 @@ impl DevDirectory {
             .and_then(|member| member.with_site(site))
             .map_err(|error| Failure::usage(error.to_string()))?;
         let count = u16::try_from(nodes.len()).unwrap_or(u16::MAX);
-        let port = |first: u16| {
-            let port = first.checked_add(count);
+        let port = |first: u16, step: u16| {
+            let port = first.checked_add(count.saturating_mul(step));
             port.ok_or_else(|| Failure::usage("there is no port left for another node"))
         };
         let ports = NodePorts {
-            quic: port(first.quic.port())?,
-            http: port(first.http.port())?,
-            redis: port(first.redis.port())?,
+            quic: port(first.quic.port(), quic_ports_per_node(first.shards))?,
+            http: port(first.http.port(), 1)?,
+            redis: port(first.redis.port(), 1)?,
         };
         let zones: BTreeSet<&String> = nodes.iter().map(|node| &node.zone).collect();
         let zone = format!("z{}", usize::from(count) % zones.len() + 1);
@@ -409,7 +423,7 @@ impl DevDirectory {
             addresses.join(", "),
             first.redis_multi
         );
-        self.create_node_files(count + 1, ports, &zone, &join, "")?;
+        self.create_node_files(count + 1, ports, &zone, first.shards, &join, "")?;
         self.write_profiles_and_sites()?;
         DevNode::from_config(&self.dir, count + 1)
     }

@@ -108,7 +108,11 @@ impl DevNetwork {
     /// Writes the file that describes the simulated network partition, and waits until every node's
     /// cached copy of the old file has expired.
     pub(super) async fn save_and_await_reload(&self) -> Result<(), Failure> {
-        let text = PartitionSides(self.sides.clone()).to_string();
+        let sides = self.sides.iter().map(|side| {
+            let nodes = self.nodes.iter().filter(|node| side.contains(&node.quic));
+            nodes.flat_map(DevNode::shard_addresses).collect()
+        });
+        let text = PartitionSides(sides.collect()).to_string();
         replace_file(&self.file, text.as_bytes(), 0o644)?;
         tokio::time::sleep(FILE_CACHE_TTL).await;
         Ok(())

@@ -15,7 +15,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use quorate_ring::DEFAULT_SITE_NAME;
+use quorate_ring::{DEFAULT_SITE_NAME, ShardCount};
 use quorate_server::{config::EngineSetting, view::text_formats::parse_duration};
 use quorate_wire::{ConditionKind, ErrorCode};
 
@@ -50,6 +50,11 @@ pub(super) fn group_by_site(nodes: &[DevNode]) -> Vec<(&str, Vec<&DevNode>)> {
     sites
 }
 
+/// Returns how many QUIC ports a node has to itself. With the setting `shards`, they suffice for any number.
+pub(super) fn quic_ports_per_node(shards: Option<ShardCount>) -> u16 {
+    shards.map_or(1, |_| ShardCount::MAX.get().into())
+}
+
 /// A node of a dev cluster, as its `node.toml` describes it.
 #[derive(Clone, Debug)]
 pub(super) struct DevNode {
@@ -63,6 +68,8 @@ pub(super) struct DevNode {
     pub(super) zone: String,
     /// The value of the setting `engine`, if there is one.
     pub(super) engine: Option<EngineSetting>,
+    /// The value of the setting `shards`, if there is one.
+    pub(super) shards: Option<ShardCount>,
     /// The value of the setting `redis_multi`.
     pub(super) redis_multi: String,
     pub(super) http_origins: Vec<String>,
@@ -123,6 +130,7 @@ impl DevNode {
             delay: delay.map(parse_duration).transpose().map_err(|error| problem(&error))?,
             zone: field("zone")?.to_owned(),
             engine: table.get("engine").and_then(|name| name.clone().try_into().ok()),
+            shards: table.get("shards").and_then(|count| count.clone().try_into().ok()),
             redis_multi: table
                 .get("redis_multi")
                 .and_then(toml::Value::as_str)
@@ -135,6 +143,12 @@ impl DevNode {
             can_be_cut: table.contains_key("dev_cut_file"),
             dir: home.canonicalize()?,
         })
+    }
+
+    /// Returns the addresses of all shards that the node may have.
+    pub(super) fn shard_addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        let ports = (self.quic.port()..=u16::MAX).take(quic_ports_per_node(self.shards).into());
+        ports.map(|port| SocketAddr::new(self.quic.ip(), port))
     }
 
     /// The node's directory.

@@ -11,6 +11,7 @@ use std::{
 };
 
 use quorate_client::Profile;
+use quorate_ring::ShardCount;
 use quorate_server::config::{MemberConfig, NodeConfig};
 use serde_json::json;
 
@@ -33,6 +34,7 @@ pub(super) struct AddNodes {
     pub(super) out: PathBuf,
     pub(super) aliases: Vec<String>,
     pub(super) data_dir: Option<String>,
+    pub(super) shards: Option<ShardCount>,
 }
 
 /// What the files of a cluster say about its nodes. Some of these may have left the ring, or never joined it.
@@ -48,6 +50,8 @@ struct ExistingCluster {
     /// The host names that are in the certificates of all nodes, and are no node's own.
     aliases: Vec<String>,
     data_dir: Option<String>,
+    /// The highest setting, because a node may have more shards than the ring, but not fewer.
+    shards: Option<ShardCount>,
 }
 
 impl ExistingCluster {
@@ -93,6 +97,7 @@ impl ExistingCluster {
             }
         }
         self.data_dir.get_or_insert_with(|| config.data_dir.to_string_lossy().into_owned());
+        self.shards = self.shards.max(Some(config.shard_count()));
         self.nodes.extend(node);
     }
 
@@ -104,7 +109,7 @@ impl ExistingCluster {
     }
 
     /// Checks a new node against the existing ones, and fills in its site.
-    fn admit(&self, new: &mut NodeArgument) -> Result<(), String> {
+    fn admit(&self, new: &mut NodeArgument, shards: ShardCount) -> Result<(), String> {
         let MemberConfig { name, address, .. } = &new.member;
         if self.names.contains(name) {
             return Err(format!(
@@ -119,7 +124,7 @@ impl ExistingCluster {
             ));
         }
         let mut others = self.nodes.iter().filter(|old| old.member.address != *address);
-        others.try_for_each(|old| new.check_distinct_from(old))?;
+        others.try_for_each(|old| new.check_distinct_from(old, shards))?;
         match Vec::from_iter(&self.sites)[..] {
             _ if new.states("site") => {}
             [] => {}
@@ -136,6 +141,7 @@ impl AddNodes {
         if self.aliases.is_empty() {
             self.aliases.clone_from(&cluster.aliases);
         }
+        self.shards = self.shards.or(cluster.shards);
         let nodes = self.validate_and_parse_nodes(&cluster);
         let nodes = nodes.map_err(|why| Failure::usage(format!("{why}. Nothing was written")))?;
         for node in &nodes {
@@ -157,6 +163,10 @@ impl AddNodes {
         print_line(&self.next_steps(&nodes).join("\n"))
     }
 
+    fn shards(&self) -> ShardCount {
+        self.shards.unwrap_or(ShardCount::ONE)
+    }
+
     fn validate_and_parse_nodes(
         &self,
         cluster: &ExistingCluster,
@@ -174,8 +184,8 @@ impl AddNodes {
         for (number, text) in (cluster.next_number()..).zip(&self.arguments) {
             let check = || {
                 let mut new = NodeArgument::parse(text, number)?;
-                cluster.admit(&mut new)?;
-                nodes.iter().try_for_each(|other| new.check_distinct_from(other))?;
+                cluster.admit(&mut new, self.shards())?;
+                nodes.iter().try_for_each(|other| new.check_distinct_from(other, self.shards()))?;
                 let home = self.out.join(&new.member.name);
                 if home.symlink_metadata().is_ok() {
                     return Err(format!("{} already exists: add ,name=NAME", home.display()));
@@ -197,8 +207,11 @@ impl AddNodes {
     fn render_node_toml(&self, node: &NodeArgument, cluster: &ExistingCluster) -> String {
         let MemberConfig { address, site, zone, weight, .. } = &node.member;
         let data_dir = self.data_dir.as_ref().or(cluster.data_dir.as_ref());
-        let mut text =
-            node.basic_settings(&self.aliases, data_dir.map_or(DEFAULT_DATA_DIR, String::as_str));
+        let mut text = node.basic_settings(
+            &self.aliases,
+            data_dir.map_or(DEFAULT_DATA_DIR, String::as_str),
+            self.shards(),
+        );
         if node.listens_on_all_addresses() {
             let _ = writeln!(text, "advertise = \"{address}\"");
         }
@@ -217,7 +230,7 @@ impl AddNodes {
 
     fn next_steps(&self, nodes: &[NodeArgument]) -> Vec<String> {
         let names: Vec<&str> = nodes.iter().map(|node| node.member.name.as_str()).collect();
-        let mut lines = start_instructions(&self.out, nodes);
+        let mut lines = start_instructions(&self.out, nodes, self.shards());
         lines.push(format!(
             "node.toml has only the basic settings: add any others that you use, such as memory or redis.\n\
              Wait until the cluster lists {} as joining:\n  {}\n  quorate cluster status\n\

@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use quorate_ring::SiteCounts;
+use quorate_ring::{ShardCount, SiteCounts};
 use quorate_server::{
     config::{EngineSetting, build_info::missing_feature_message},
     view::text_formats::{parse_cors_origin, parse_duration},
@@ -24,7 +24,7 @@ pub(crate) struct DevArgs {
     #[arg(long)]
     pub(crate) fresh: bool,
     /// Choose free ports for a new cluster, so that many can run at once. --output json prints them.
-    #[arg(long, conflicts_with_all = ["base_port", "base_http", "base_redis"])]
+    #[arg(long, conflicts_with_all = ["base_port", "base_http", "base_redis", "shards"])]
     pub(crate) free_ports: bool,
     /// Return once the cluster is ready and leave it running.
     #[arg(long)]
@@ -101,6 +101,9 @@ pub(crate) struct DevTopology {
     /// How many zones the nodes are spread over: 1 if not given.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=100))]
     pub(crate) zones: Option<u16>,
+    /// Number of shards in each node. The nodes' QUIC ports are then 16 apart, so that you can raise it.
+    #[arg(long)]
+    pub(crate) shards: Option<ShardCount>,
     /// The storage engine: rocksdb if this binary includes it, and fjall otherwise.
     #[arg(long, value_parser = parse_engine, value_name = "fjall|rocksdb")]
     pub(crate) engine: Option<EngineSetting>,

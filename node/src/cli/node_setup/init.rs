@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, fs, io, path::PathBuf};
 
-use quorate_ring::shared_host_warnings;
+use quorate_ring::{PARTITIONS_MIN, ShardCount, shared_host_warnings};
 use quorate_runtime::cluster::buckets::DEFAULT_REPLICAS;
 use serde_json::json;
 
@@ -34,8 +34,8 @@ pub(crate) struct InitArgs {
     /// Prepare these nodes, written like NODE above, to join the cluster whose files are in --out.
     ///
     /// This writes a directory for each node, and prints the steps that add it to the ring or let it
-    /// replace a member. It does not contact the cluster. --alias and --data-dir default to those of
-    /// the existing nodes.
+    /// replace a member. It does not contact the cluster. --alias, --data-dir and --shards default to
+    /// those of the existing nodes.
     #[arg(
         long,
         value_name = "NODE",
@@ -57,16 +57,22 @@ pub(crate) struct InitArgs {
     /// node.toml. The default is `data`.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
-    /// Number of partitions in the ring; must be a power of two.
-    #[arg(long, default_value_t = 256)]
-    partitions: u32,
+    /// Number of partitions in the ring; must be a power of two. The default is 256 for each shard.
+    #[arg(long)]
+    partitions: Option<u32>,
+    /// Number of shards in each node: 1 (the default), 2, 4, 8 or 16. Allow about four cores for each.
+    ///
+    /// Each shard needs 512 MiB of the node's memory budget, and a UDP port: the node's port, and those
+    /// that follow it.
+    #[arg(long)]
+    shards: Option<ShardCount>,
 }
 
 impl InitArgs {
     pub(crate) fn run(self, format: OutputFormat) -> Result<(), Failure> {
         if !self.add.is_empty() {
-            let Self { add, out, alias, data_dir, .. } = self;
-            return AddNodes { arguments: add, out, aliases: alias, data_dir }.run(format);
+            let Self { add, out, alias, data_dir, shards, .. } = self;
+            return AddNodes { arguments: add, out, aliases: alias, data_dir, shards }.run(format);
         }
         let initial_members = self.validate_and_parse_members();
         let initial_members =
@@ -83,6 +89,10 @@ impl InitArgs {
         self.print_summary(&initial_members, format)
     }
 
+    fn shards(&self) -> ShardCount {
+        self.shards.unwrap_or(ShardCount::ONE)
+    }
+
     /// Checks the arguments and the directory, and returns the nodes.
     fn validate_and_parse_members(&self) -> Result<Vec<NodeArgument>, String> {
         pki::check_identity_name(&self.cluster_name).map_err(|failure| failure.message)?;
@@ -90,7 +100,9 @@ impl InitArgs {
         let mut initial_members: Vec<NodeArgument> = Vec::new();
         for (number, text) in (1..).zip(&self.initial_members) {
             let new = NodeArgument::parse(text, number).map_err(|why| format!("{text}: {why}"))?;
-            initial_members.iter().try_for_each(|old| new.check_distinct_from(old))?;
+            initial_members
+                .iter()
+                .try_for_each(|old| new.check_distinct_from(old, self.shards()))?;
             initial_members.push(new);
         }
         let has_site = |text: &String| text.contains(",site=");
@@ -101,6 +113,10 @@ impl InitArgs {
         }
         for node in &initial_members {
             check_config(&self.render_node_toml(node, &initial_members))?;
+        }
+        let least = PARTITIONS_MIN * u32::from(self.shards().get());
+        if self.partitions.is_some_and(|partitions| partitions < least) {
+            return Err(format!("{} shards need --partitions {least} or more", self.shards()));
         }
         let out = self.out.display();
         match fs::read_dir(&self.out).map(|mut entries| entries.next()) {
@@ -122,10 +138,14 @@ impl InitArgs {
              # The settings below describe the initial cluster, and must match on all its initial nodes.\n\
              # Do not edit or copy them when you add or remove nodes: use `quorate init --add HOST`.\n\
              [cluster]\nname = \"{}\"\npartitions = {}\n{members}",
-            node.basic_settings(&self.alias, self.data_dir.as_deref().unwrap_or(DEFAULT_DATA_DIR)),
+            node.basic_settings(
+                &self.alias,
+                self.data_dir.as_deref().unwrap_or(DEFAULT_DATA_DIR),
+                self.shards()
+            ),
             toml_snippets::TLS_SECTION,
             self.cluster_name,
-            self.partitions,
+            self.partitions.unwrap_or_else(|| toml_snippets::default_partitions(self.shards())),
         )
     }
 
@@ -178,7 +198,7 @@ impl InitArgs {
                 &json!({ "ca": ca, "profile": profile, "nodes": nodes }).to_string(),
             );
         }
-        print_line(&start_instructions(&self.out, initial_members).join("\n"))?;
+        print_line(&start_instructions(&self.out, initial_members, self.shards()).join("\n"))?;
         print_line(&format!(
             "Then try:\n  {}\n  quorate cluster status\n\
              The dashboard at {} asks for a token. To create one:\n  \

@@ -5,7 +5,7 @@ use std::{
     path::{self, Path},
 };
 
-use quorate_ring::DEFAULT_SITE_NAME;
+use quorate_ring::{DEFAULT_SITE_NAME, ShardCount};
 use quorate_server::config::{MemberConfig, NodeConfig};
 use rustls::pki_types::ServerName;
 use serde_json::{Value, json};
@@ -115,7 +115,11 @@ impl NodeArgument {
     }
 
     /// Fails if this node cannot run beside `other`.
-    pub(super) fn check_distinct_from(&self, other: &Self) -> Result<(), String> {
+    pub(super) fn check_distinct_from(
+        &self,
+        other: &Self,
+        shards: ShardCount,
+    ) -> Result<(), String> {
         let Self { member: MemberConfig { name, address, .. }, host, http_port, .. } = self;
         if other.member.address == *address {
             return Err(format!("two nodes have the address {address}"));
@@ -125,7 +129,15 @@ impl NodeArgument {
         }
         let is_same_ip =
             other.listen.ip() == self.listen.ip() && !self.listen.ip().is_unspecified();
-        if other.http_port == *http_port && (is_same_ip || other.host.eq_ignore_ascii_case(host)) {
+        let is_same_host = is_same_ip || other.host.eq_ignore_ascii_case(host);
+        if is_same_host && other.listen.port().abs_diff(self.listen.port()) < shards.get().into() {
+            return Err(format!(
+                "the UDP ports of {} and {address} overlap, because each shard needs one: choose \
+                 ports that are at least {shards} apart",
+                other.member.address
+            ));
+        }
+        if is_same_host && other.http_port == *http_port {
             return Err(format!(
                 "two nodes on {host} have the HTTP port {http_port}: add ,http=PORT"
             ));
@@ -145,15 +157,22 @@ impl NodeArgument {
     }
 
     /// Returns the first settings of the node's `node.toml`.
-    pub(super) fn basic_settings(&self, aliases: &[String], data_dir: &str) -> String {
+    pub(super) fn basic_settings(
+        &self,
+        aliases: &[String],
+        data_dir: &str,
+        shards: ShardCount,
+    ) -> String {
         let (name, listen) = (&self.member.name, self.listen);
         let http = SocketAddr::new(listen.ip(), self.http_port);
         let hosts = self.host_names(aliases).into_iter();
         let names =
             toml_snippets::string_array(hosts.filter(|host| host.parse::<IpAddr>().is_err()));
+        let shards =
+            if shards == ShardCount::ONE { String::new() } else { format!("shards = {shards}\n") };
         format!(
             "name = \"{name}\"\nlisten = \"{listen}\"\nhttp = \"{http}\"\nhttp_allowed_hosts = {names}\n\
-             data_dir = {}\n",
+             data_dir = {}\n{shards}",
             toml::Value::from(data_dir)
         )
     }
@@ -188,13 +207,27 @@ pub(super) fn check_config(text: &str) -> Result<(), String> {
 }
 
 /// Returns the lines that tell how to start the nodes whose directories are below `out`.
-pub(super) fn start_instructions(out: &Path, nodes: &[NodeArgument]) -> Vec<String> {
+pub(super) fn start_instructions(
+    out: &Path,
+    nodes: &[NodeArgument],
+    shards: ShardCount,
+) -> Vec<String> {
     let first =
         "Copy each directory to its host, and run `quorate serve --config node.toml` in it:";
-    let rows = nodes.iter().map(|NodeArgument { member, .. }| {
-        format!("  {}  {}", out.join(&member.name).display(), member.address)
+    let (is_sharded, count) = (shards > ShardCount::ONE, u16::from(shards.get()));
+    let rows = nodes.iter().map(|NodeArgument { member, listen, .. }| {
+        let row = format!("  {}  {}", out.join(&member.name).display(), member.address);
+        let (first, last) = (listen.port(), listen.port().saturating_add(count - 1));
+        if is_sharded { format!("{row}  UDP ports {first} to {last}") } else { row }
     });
-    [first.to_owned()].into_iter().chain(rows).collect()
+    let needs = is_sharded.then(|| {
+        format!(
+            "Open these ports to nodes and clients. With {shards} shards, `memory` must be at least {} \
+             GiB; by default, it is half of the machine's memory.",
+            count / 2
+        )
+    });
+    [first.to_owned()].into_iter().chain(rows).chain(needs).collect()
 }
 
 /// Returns the shell command after which all commands use the profile below `out`.

@@ -4,7 +4,7 @@
 
 use std::fmt::Display;
 
-use quorate_ring::DEFAULT_SITE_NAME;
+use quorate_ring::{DEFAULT_SITE_NAME, ShardCount};
 use quorate_server::config::MemberConfig;
 
 /// The `[tls]` section of a `node.toml` whose certificates are in the adjacent directory `tls`.
@@ -14,6 +14,11 @@ pub(crate) const TLS_SECTION: &str = "\n[tls]\nca = \"tls/ca.pem\"\ncert = \"tls
 /// Returns the `site` setting, or an empty string for the default site.
 pub(crate) fn site_setting(site: &str) -> String {
     if site == DEFAULT_SITE_NAME { String::new() } else { format!("site = \"{site}\"\n") }
+}
+
+/// Returns the default number of partitions, which gives every shard as many as an unsharded node has.
+pub(crate) fn default_partitions(shards: ShardCount) -> u32 {
+    256 * u32::from(shards.get())
 }
 
 /// Returns the `[[members]]` entry of one initial member.
