@@ -2,6 +2,8 @@
 //!
 //! If nodes have one shard, nothing here changes anything.
 
+mod status;
+
 use std::{
     borrow::Cow,
     collections::{BTreeMap, btree_map::Entry},
@@ -9,6 +11,7 @@ use std::{
 
 use quorate_ring::{Phase, Shard};
 
+pub use self::status::{ClusterReport, NodeReport, ShardReport};
 use crate::{
     job_progress::JobProgress,
     ring::{PlanNode, RingPlan, RingStatus, TransferRow},

@@ -41,6 +41,8 @@ string_enum! {
         SecondCluster = "second_cluster",
         /// The node lacks records that no replica can restore, and no operator has accepted the loss.
         DataLoss = "data_loss",
+        /// The lock on the node's state machine has limited it while cores were idle. More shards would help.
+        LockSaturated = "lock_saturated",
         /// A condition that only a later release knows.
         #[serde(other)]
         Other = "other",
@@ -69,6 +71,7 @@ impl ConditionKind {
             Self::CertificateRevoked => "the certificate is revoked",
             Self::SecondCluster => "may belong to an earlier cluster",
             Self::DataLoss => "data is lost",
+            Self::LockSaturated => "more shards would help",
             Self::Other => "unhealthy",
         }
     }

@@ -553,7 +553,9 @@ pub struct ClusterStatus {
     pub epoch: u64,
     /// The phase of the current ring change.
     pub ring_state: Phase,
-    /// The status of each node, ordered by name.
+    /// The status of each node, ordered by name. Each further shard of a node has a row of its own, under a
+    /// name such as `db1/3`, and the node's row covers only its first shard.
+    /// [`ClusterReport`](crate::by_node::ClusterReport) folds them.
     pub nodes: Vec<NodeStatus>,
     /// Set while the ring has fewer nodes than a bucket has replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]

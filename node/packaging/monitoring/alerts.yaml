@@ -2,7 +2,8 @@
 #
 # Nodes compute their conditions themselves, as for `quorate cluster status`. These rules decide how long a
 # condition may last, and add what only Prometheus can see: trends, and nodes that do not respond.
-# Every rule keeps the labels that can tell two clusters apart. tests/external/alerts tests them.
+# Every rule keeps the labels that can tell two clusters apart, and drops the label `shard`, so that an alert fires
+# once for a node. tests/external/alerts tests them.
 groups:
   - name: quorate
     rules:
@@ -10,14 +11,14 @@ groups:
       # never responded is named after its instance and job.
       - record: quorate:node:info
         expr: |
-          quorate_cluster_info
+          max without (shard) (quorate_cluster_info)
           or on (job, cluster, namespace, instance) (quorate:node:info and on (job, cluster, namespace, instance) up)
           or on (job, cluster, namespace, instance) label_replace(label_replace(
             up{job=~".*quorate.*"} * 0 + 1, "node", "$1", "instance", "(.*)"), "cluster_name", "$1", "job", "(.*)")
       # The conditions that nodes report about themselves.
       - record: quorate:node:condition
         expr: |
-          quorate_health_condition
+          max without (shard) (quorate_health_condition)
           * on (job, cluster, namespace, instance, node) group_left (cluster_name, cluster_id) quorate:node:info
       # The members that Prometheus can reach.
       - record: quorate:node:up
@@ -40,7 +41,7 @@ groups:
             * on (job, cluster, namespace, instance) group_left (cluster_name, cluster_id) quorate:node:witness)
       # The members that other members cannot reach.
       - record: quorate:node:unreachable
-        expr: max without (condition, severity) (quorate:condition{condition=~"node_down|node_unresponsive"})
+        expr: max without (condition, severity) (quorate:condition{condition=~"node_down|node_unresponsive|shard_unreachable"})
       # The nodes that can hold up a quorum or a ring change. Alerts about a whole cluster list them in `nodes`.
       - record: quorate:node:impaired
         expr: |
@@ -105,7 +106,7 @@ groups:
 
       - alert: QuorateQuorumsFail
         expr: |
-          (sum without (op, outcome) (
+          (sum without (op, outcome, shard) (
             rate(quorate_requests_total{op!="admin", outcome=~"unavailable|unknown_outcome"}[2m])) > 0.1)
           * on (job, cluster, namespace, instance) group_left (cluster_name, cluster_id, node) quorate:node:info
         for: 5m
@@ -128,7 +129,7 @@ groups:
       # A node in a crash loop is never down for long enough to raise QuorateNodeDown.
       - alert: QuorateNodeRestarts
         expr: |
-          (resets(quorate_uptime_seconds[30m]) > 3)
+          (max without (shard) (resets(quorate_uptime_seconds[30m])) > 3)
           * on (job, cluster, namespace, instance) group_left (cluster_name, cluster_id, node) quorate:node:info
         labels: { severity: warning }
         annotations:
@@ -196,7 +197,8 @@ groups:
 
       - alert: QuorateDiskFillingUp
         expr: |
-          (quorate_storage_free_bytes >= quorate_storage_free_min_bytes and on (job, cluster, namespace, instance) (
+          min without (shard) (
+            quorate_storage_free_bytes >= quorate_storage_free_min_bytes and on (job, cluster, namespace, instance) (
             quorate:node:condition{condition="disk_low"}
             or quorate_storage_free_bytes < 2 * quorate_storage_free_min_bytes
             or (predict_linear(quorate_storage_free_bytes[1h], 8 * 3600) < quorate_storage_free_min_bytes
@@ -214,7 +216,8 @@ groups:
       # On an idle node, a single slow sync would determine the percentile.
       - alert: QuorateDiskSlow
         expr: |
-          (histogram_quantile(0.99, rate(quorate_storage_fsync_duration_seconds_bucket[5m])) > 0.05
+          max without (shard) (
+            histogram_quantile(0.99, rate(quorate_storage_fsync_duration_seconds_bucket[5m])) > 0.05
             and ignoring (le) increase(quorate_storage_fsync_duration_seconds_bucket{le="+Inf"}[5m])
             - ignoring (le) increase(quorate_storage_fsync_duration_seconds_bucket{le="0.0512"}[5m]) > 2)
           * on (job, cluster, namespace, instance) group_left (cluster_name, cluster_id, node) quorate:node:info
@@ -228,7 +231,8 @@ groups:
 
       - alert: QuorateDiskDamagesData
         expr: |
-          (quorate_storage_corruption_findings > 0 or increase(quorate_storage_corrupt_records_total[1h]) > 0)
+          sum without (shard) (
+            quorate_storage_corruption_findings > 0 or increase(quorate_storage_corrupt_records_total[1h]) > 0)
           * on (job, cluster, namespace, instance) group_left (cluster_name, cluster_id, node) quorate:node:info
         labels: { severity: warning }
         annotations:
@@ -274,7 +278,7 @@ groups:
 
       - alert: QuorateRequestsRefused
         expr: |
-          (rate(quorate_refusals_total{limit!="draining"}[5m]) > 0)
+          (sum without (shard) (rate(quorate_refusals_total{limit!="draining"}[5m])) > 0)
           * on (job, cluster, namespace, instance) group_left (cluster_name, cluster_id, node) quorate:node:info
         for: 10m
         labels: { severity: warning }
@@ -305,7 +309,7 @@ groups:
 
       - alert: QuorateSiblingsPileUp
         expr: |
-          (histogram_quantile(0.99, rate(quorate_siblings_returned_bucket[1h])) > 8)
+          (histogram_quantile(0.99, sum without (shard) (rate(quorate_siblings_returned_bucket[1h]))) > 8)
           * on (job, cluster, namespace, instance) group_left (cluster_name, cluster_id, node) quorate:node:info
         for: 1h
         labels: { severity: warning }

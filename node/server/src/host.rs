@@ -27,6 +27,7 @@ mod permission_recheck;
 mod redis_broadcast;
 mod request_inbox;
 pub(crate) mod service_status;
+mod shard_advice;
 pub(crate) mod siblings;
 pub(crate) mod split_brain;
 mod store_pauses;
@@ -127,7 +128,7 @@ pub(super) struct Host {
     pub(super) clock: Clock,
     pub(super) metrics: Metrics,
     pub(super) buffers: BufferPools,
-    pub(super) recent_events: RecentEvents,
+    pub(super) recent_events: Arc<RecentEvents>,
     /// `None` unless an OpenTelemetry collector is configured.
     pub(super) tracer: Option<Tracer>,
     pub(super) clients: ConnectedClients,
@@ -204,6 +205,7 @@ pub(super) struct HostDependencies {
     pub(super) disk: DiskMonitor,
     pub(super) failed: CancellationToken,
     pub(super) service_changed: Arc<Notify>,
+    pub(super) recent_events: Arc<RecentEvents>,
 }
 
 /// The credentials and hello with which this node opens links (outgoing connections) to peers.
@@ -302,7 +304,7 @@ impl Host {
             clock: parts.clock,
             metrics: parts.metrics,
             buffers: parts.buffers,
-            recent_events: RecentEvents::default(),
+            recent_events: parts.recent_events,
             tracer: Tracer::from_environment(&parts.name),
             clients: ConnectedClients::default(),
             connections: parts.connections,

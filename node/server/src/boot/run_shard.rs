@@ -25,7 +25,7 @@ use crate::{
         buffer_pools::BufferPools,
         peer_link::{CONCURRENT_REDIALS_MAX, Link},
     },
-    observe::metrics::Metrics,
+    observe::{metrics::Metrics, recent_events::RecentEvents},
     os::{clock::Clock, postponable_timer::QuicRuntime},
     quic::{
         accept::{self, QuicAcceptor},
@@ -49,6 +49,7 @@ pub(super) struct NodeWideState {
     pub(super) ended: CancellationToken,
     failed: CancellationToken,
     service_changed: Arc<Notify>,
+    recent_events: Arc<RecentEvents>,
 }
 
 impl NodeWideState {
@@ -59,8 +60,8 @@ impl NodeWideState {
         redis: Option<ClientFacingAddress>,
     ) -> Self {
         let (ended, failed) = Default::default();
-        let (tasks, service_changed) = Default::default();
-        Self { clock, tls, http, redis, tasks, ended, failed, service_changed }
+        let (tasks, service_changed, recent_events) = Default::default();
+        Self { clock, tls, http, redis, tasks, ended, failed, service_changed, recent_events }
     }
 
     /// Runs `task` on the current runtime until the node stops.
@@ -162,6 +163,7 @@ impl ShardComponents {
             },
             failed: shared.failed.clone(),
             service_changed: shared.service_changed.clone(),
+            recent_events: shared.recent_events.clone(),
         }));
         Ok(Self {
             host,

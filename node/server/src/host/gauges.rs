@@ -1,10 +1,13 @@
 //! Samples the node's state for the gauges at each metrics scrape.
 
-use std::sync::Arc;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use quorate_gossip::{Instant, MemberState};
-use quorate_ring::NodeId;
-use quorate_wire::NodeState;
+use quorate_ring::{NodeId, Shard};
+use quorate_wire::{NodeState, by_node::ClusterReport};
 
 use super::Host;
 use crate::{
@@ -84,8 +87,9 @@ impl Host {
         }
         let change = Some(&change).filter(|_| !is_outsider);
         let ring = config.ring_for_reads();
-        let health = ClusterHealth::assess(&status, Some((&ring, buckets.as_slice())), change);
-        health_metrics_text(&self.name, &status, &health)
+        let report = ClusterReport::new(status, Some(&ring));
+        let health = ClusterHealth::assess(&report, Some((&ring, buckets.as_slice())), change);
+        health_metrics_text(self.node_name(), &report, &health)
     }
 
     /// Returns the metrics of the process and its shards. A shard that waits to be staged has none.
@@ -108,20 +112,26 @@ impl Host {
         let is_outsider = self.is_unstaged_or_removed();
         let snapshot = {
             let inner = self.lock_state();
-            let mut members = [0; 3];
-            for member in inner.node.state_view().members() {
-                if inner.node.state_view().awaits_join_approval(member.id) {
+            let view = inner.node.state_view();
+            let mut worst_states = BTreeMap::new();
+            for member in view.members() {
+                let is_idle =
+                    member.shard != Shard::FIRST && view.config().ring.member(member.id).is_none();
+                if is_idle || view.awaits_join_approval(member.id) {
                     continue;
                 }
-                let state =
-                    inner.node.state_view().member_state(member.id).unwrap_or(MemberState::Up);
-                members[state as usize - MemberState::Up as usize] += 1;
+                let state = view.member_state(member.id).unwrap_or(MemberState::Up);
+                let worst = worst_states.entry(member.id.machine()).or_insert(0);
+                *worst = (state as usize - MemberState::Up as usize).max(*worst);
             }
+            let members =
+                [0, 1, 2].map(|state| worst_states.values().filter(|it| **it == state).count());
+            let unreachable = view.unreachable_members().into_iter().map(NodeId::machine);
             GaugeSnapshot {
                 in_flight: inner.node.state_view().requests_in_flight(),
                 epoch: inner.node.state_view().config().epoch.get(),
                 members: (!is_outsider).then_some(members),
-                unreachable: inner.node.state_view().unreachable_members().len(),
+                unreachable: unreachable.collect::<BTreeSet<_>>().len(),
                 uptime: self.clock.monotonic_now().since(Instant::START),
                 busy_time: inner.busy_time,
                 reads_in_flight: inner.reads_in_flight,

@@ -5,10 +5,12 @@
 use std::{
     collections::BTreeMap,
     sync::Arc,
+    thread,
     time::{Duration, Instant},
 };
 
 use quorate_client::tls::Identity;
+use quorate_model::format_gate;
 use quorate_ring::NodeId;
 use quorate_store::EngineKind;
 use quorate_wire::{ConditionKind, NodeCondition};
@@ -19,16 +21,20 @@ use rustls::{
 };
 use tokio::sync::watch;
 
-use super::Host;
+use super::{
+    Host,
+    shard_advice::{UsageHistory, UsageSample, more_shards_advice},
+};
 use crate::{
     access::user::certificate_id,
     config::files::{FrontendCertificate, FrontendTls},
     disk::watchdog::HANG_TIMEOUT,
     net::advertised_address::ClientFacingAddress,
+    os::process_stats,
     view::{
         health::{
             CERTIFICATE_RENEWAL_ADVICE, DISK_SPACE_ADVICE, certificate_expiry_warning,
-            disk_full_condition,
+            disk_full_condition, is_informational,
         },
         text_formats::format_size,
     },
@@ -53,6 +59,8 @@ impl HealthMonitor {
     /// Observes the host every second, and after each check of its disk. Never returns.
     pub(crate) async fn run_health_checks(self) {
         let mut log = HealthChangeLogger::default();
+        let mut usage = UsageHistory::default();
+        let cores = thread::available_parallelism().map_or(1, usize::from);
         loop {
             let mut observed = self.disk_health_conditions();
             if self.host.is_first_shard() {
@@ -60,6 +68,7 @@ impl HealthMonitor {
                 observed.extend(self.frontend_certificate_warnings());
             }
             observed.extend(self.host.split_brain_health_warning());
+            observed.extend(self.lock_saturation(&mut usage, u32::try_from(cores).unwrap_or(1)));
             let conditions = self.host.apply_inputs_and_send_outputs(|inner, now| {
                 inner.node.update_host_health(now, observed);
                 inner.node.state_view().health_conditions()
@@ -122,6 +131,22 @@ impl HealthMonitor {
             all.push(NodeCondition::warning(ConditionKind::HintsNearLimit, message));
         }
         all
+    }
+
+    /// Samples the use of the lock and the cores, and advises more shards if the ring can have them.
+    fn lock_saturation(&self, usage: &mut UsageHistory, cores: u32) -> Option<NodeCondition> {
+        let elapsed = self.host.clock.monotonic_now().since(quorate_gossip::Instant::START);
+        if usage.is_sample_due(elapsed) {
+            let (user, system) = process_stats::cpu_times()?;
+            let machine_idle = process_stats::machine_idle_time()?;
+            let (locked, epoch) = (self.host.lock_state().busy_time, self.host.ring_epoch());
+            let process_cpu = user + system;
+            usage.record(UsageSample { epoch, elapsed, locked, process_cpu, machine_idle });
+        }
+        let config = usage.was_limited_by_lock(cores).then(|| self.host.cluster_config())?;
+        let is_possible = config.ring.node_count() > 1
+            && format_gate::SHARDS.is_enabled_at_version(config.version);
+        more_shards_advice(self.host.node_name(), config.ring.shards()).filter(|_| is_possible)
     }
 
     /// Checks the certificates with which this node connects to its peers.
@@ -250,8 +275,7 @@ impl HealthChangeLogger {
                 continue;
             }
             let condition = kind.as_str();
-            // These two are ordinary steps of adding and removing a node.
-            if matches!(kind, ConditionKind::NotAdmitted | ConditionKind::LeftRing) {
+            if is_informational(*kind) {
                 tracing::info!(condition, "{message}");
             } else if *critical || *kind == ConditionKind::CertificateExpired {
                 tracing::error!(condition, "{message}");

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_ring::NodeId;
+use quorate_ring::{MachineId, NodeId, Shard};
 use quorate_runtime::message::{ClientTrafficReport, Message, TrafficClass};
 use tokio::time::sleep;
 
@@ -71,9 +71,10 @@ impl Host {
         self.cluster_time_ms().unwrap_or_else(|| self.clock.now().wall_ms)
     }
 
-    /// The names of all members, with their ids.
-    pub(crate) fn member_names(&self) -> Vec<(NodeId, String)> {
+    /// The names of all nodes, with their ids.
+    pub(crate) fn node_names(&self) -> Vec<(MachineId, String)> {
         let members = self.lock_state().node.state_view().members().into_iter();
-        members.map(|member| (member.id, member.name)).collect()
+        let nodes = members.filter(|member| member.shard == Shard::FIRST);
+        nodes.map(|node| (node.id.machine(), node.name)).collect()
     }
 }

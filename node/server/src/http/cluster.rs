@@ -11,6 +11,7 @@ use axum::{
 use quorate_ring::{Phase, Ring};
 use quorate_wire::{
     BucketInfo, BucketRequest, ExplainRequest, MaintenanceReply, MaintenanceRequest, RingRequest,
+    by_node::ClusterReport,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
@@ -72,9 +73,10 @@ pub(super) async fn get_cluster_status(State(web): HttpState, headers: HeaderMap
         change = Some(status);
     }
     let layout = buckets.as_deref().map(|buckets| (&ring, buckets));
-    let health = ClusterHealth::assess(&reply, layout, change.as_deref());
+    let report = ClusterReport::new(reply, Some(&ring));
+    let health = ClusterHealth::assess(&report, layout, change.as_deref());
     Ok(Json(view::to_json_value(StatusBody {
-        status: StatusView::new(&reply, &health),
+        status: StatusView::new(&report, &health, false),
         responded_by: web.host.node_name(),
     })))
 }

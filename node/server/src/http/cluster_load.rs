@@ -16,5 +16,5 @@ pub(super) async fn get_recent_load(
     let host = web.host.first_shard();
     let now = host.cluster_or_wall_ms() / 1_000;
     let history = host.metrics.load.snapshot_and_subscribe(now);
-    Ok(Json(LoadView::new(&history, now, host.member_names())))
+    Ok(Json(LoadView::new(&history, now, host.node_names())))
 }

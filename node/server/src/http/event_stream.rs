@@ -58,7 +58,7 @@ pub(super) async fn get_recent_events(
     headers: HeaderMap,
 ) -> Result<Json<Value>, HttpError> {
     let principal = authorize(&web, &headers).await?;
-    let events = web.host.first_shard().recent_events.events_after(0).into_iter();
+    let events = web.host.recent_events.events_after(0).into_iter();
     let entries: Vec<Value> = events
         .map(|entry| entry.json)
         .filter(|event| may_see_event(&web.host, &principal, event))
@@ -81,7 +81,7 @@ pub(super) async fn stream_events(
     let after = headers.get("last-event-id");
     let after = after.and_then(|after| after.to_str().ok()?.parse().ok());
     let events = EventStream {
-        host: web.host.first_shard(),
+        host: web.host.clone(),
         principal,
         after: after.unwrap_or(0),
         changes: None,

@@ -12,12 +12,12 @@ use std::sync::Mutex;
 use lru::LruCache;
 use quorate_gossip::{Event as Membership, MemberState};
 use quorate_model::storage::RecordKey;
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, Shard};
 use quorate_runtime::{
     effect::{observability_event::Event, request_tracking::timeline::names_bucket},
     message::BucketId,
 };
-use quorate_wire::Name;
+use quorate_wire::{Name, by_node::node_of};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -25,6 +25,20 @@ use crate::view::{self, data::BucketKeyView, text_formats::rfc3339};
 
 /// The maximum number of recent events that are kept.
 const EVENTS_MAX: usize = 256;
+/// The kinds of events that each shard of this node has. Only those of the first are kept.
+const SEEN_BY_EVERY_SHARD: [&str; 9] = [
+    "membership",
+    "moved",
+    "forgotten",
+    "ring",
+    "ring_fork",
+    "ring_forced",
+    "gc_blocked",
+    "clocks_corrected",
+    "ready",
+];
+/// The kinds of events that occur for each shard of another node. Only those about the first are kept.
+const ABOUT_EVERY_SHARD: [&str; 3] = ["membership", "moved", "forgotten"];
 
 /// One entry in the list of recent events. It stands for all repetitions of the same event.
 #[derive(Clone, Debug)]
@@ -33,7 +47,7 @@ pub(crate) struct RecentEvent {
     pub(crate) json: Value,
 }
 
-/// The recent events of one node.
+/// The recent events of all shards of one node.
 #[derive(Debug)]
 pub(crate) struct RecentEvents {
     /// The entries, by their [`dedup_key`].
@@ -66,17 +80,31 @@ impl Default for RecentEvents {
 }
 
 impl RecentEvents {
-    /// Records an event, unless its kind is not shown to operators.
+    /// Records an event of the shard `member`, unless its kind is not shown to operators.
     pub(crate) fn record(
         &self,
         event: &Event,
         names: &IdToNameLookup<'_>,
-        node: &str,
+        member: &str,
         wall_ms: impl FnOnce() -> u64,
     ) {
         let Some(mut json) = to_json(event, names) else {
             return;
         };
+        let (node, shard) = Shard::split_member_name(member);
+        let subject = json["node"].as_str().unwrap_or_default().to_owned();
+        let is_one_of = |kinds: &[&str]| kinds.iter().any(|kind| json["kind"] == *kind);
+        if (shard != Shard::FIRST && is_one_of(&SEEN_BY_EVERY_SHARD))
+            || (node_of(&subject) != subject && is_one_of(&ABOUT_EVERY_SHARD))
+        {
+            return;
+        }
+        if shard != Shard::FIRST {
+            json["shard"] = json!(shard.get());
+        }
+        if !subject.is_empty() {
+            json["node"] = json!(node_of(&subject));
+        }
         let mut entries = self.entries.lock().expect("a panic ends the process");
         let number = *self.newest_number.borrow() + 1;
         let identity = dedup_key(&json);
@@ -280,6 +308,33 @@ mod tests {
             (&json["kind"], &json["epoch"], &json["state"]),
             (&json!("ring"), &json!(7), &json!("moving"))
         );
+    }
+
+    #[test]
+    fn cluster_events_appear_once_and_others_name_their_shard() {
+        let recent_events = RecentEvents::default();
+        let names = IdToNameLookup { node: &|_| "n2/1".to_owned(), bucket: &|_| None };
+        let forgotten = |name: &str| Event::MemberForgotten { name: name.into() };
+        for member in ["n1", "n1/1"] {
+            for event in [ring(7), forgotten("n2"), forgotten("n2/1")] {
+                recent_events.record(&event, &names, member, || 0);
+            }
+        }
+        recent_events.record(
+            &Event::GapRefillBlocked { node: NodeId::new(1) },
+            &names,
+            "n1/1",
+            || 0,
+        );
+        let entries = recent_events.events_after(0).into_iter();
+        let shown = entries
+            .map(|it| json!(["kind", "node", "shard", "times"].map(|field| &it.json[field])));
+        let expected = json!([
+            ["ring", null, null, 1],
+            ["forgotten", "n2", null, 1],
+            ["refill_waits", "n2", 1, 1]
+        ]);
+        assert_eq!(shown.collect::<Value>(), expected);
     }
 
     #[test]

@@ -74,6 +74,17 @@ pub(crate) fn cpu_times() -> Option<(Duration, Duration)> {
     Some((time(user), time(system)))
 }
 
+/// Returns the time that all cores of the machine have been idle, or have waited for a disk.
+pub(crate) fn machine_idle_time() -> Option<Duration> {
+    let ticks = parse_idle_ticks(&fs::read_to_string("/proc/stat").ok()?)?;
+    Some(Duration::from_millis(ticks * 1_000 / TICKS_PER_SECOND))
+}
+
+fn parse_idle_ticks(stat: &str) -> Option<u64> {
+    let fields = stat.strip_prefix("cpu ")?.split_ascii_whitespace();
+    fields.skip(3).take(2).map(|ticks| ticks.parse::<u64>().ok()).sum()
+}
+
 /// Returns the CPU time that this thread has used.
 pub(crate) fn thread_cpu_time() -> Duration {
     let time = ClockId::CLOCK_THREAD_CPUTIME_ID.now();
@@ -124,6 +135,7 @@ mod tests {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194304 900 0 0 0 12 30 0 0 20 0";
         assert_eq!(parse_cpu_ticks(stat), Some((12, 30)));
         assert_eq!(parse_cpu_ticks(""), None);
+        assert_eq!(parse_idle_ticks("cpu  1 2 3 400 50 6 7\ncpu0 1 2 3 400 50 6 7\n"), Some(450));
         assert_eq!(parse_resident_bytes("Name:\tx\nVmRSS:\t   12 kB\n"), Some(12_288));
     }
 

@@ -5,12 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_model::quorum::{Quorum, QuorumSettings, SloppyFallbacks, Threshold};
-use quorate_ring::{NodeId, Partition, Ring};
-use quorate_wire::{BucketInfo, ClusterStatus, ConditionKind, Mode, NodeStatus};
+use quorate_ring::{Member, NodeId, Partition, Ring};
+use quorate_wire::{BucketInfo, ConditionKind, Mode, NodeStatus, by_node::ClusterReport};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// Which members of a ring can take part in quorums.
+/// Which members of a ring can take part in quorums. The sets name single shards, because each has its own
+/// partitions.
 #[derive(Debug)]
 pub struct UsableNodes<'a> {
     /// The ring that serves reads.
@@ -25,16 +26,18 @@ pub struct UsableNodes<'a> {
 }
 
 impl<'a> UsableNodes<'a> {
-    /// Classifies the nodes of `status`. Those named in `down` count as stopped.
-    pub fn new(ring: &'a Ring, status: &ClusterStatus, down: &[String]) -> Self {
+    /// Classifies the members of `report`. All shards of the nodes named in `down` count as stopped.
+    pub fn new(ring: &'a Ring, report: &ClusterReport, down: &[String]) -> Self {
         let names = |matches: &dyn Fn(&NodeStatus) -> bool| -> BTreeSet<String> {
-            let nodes = status.nodes.iter().filter(|node| matches(node));
+            let nodes = report.members().filter(|node| matches(node));
             nodes.map(|node| node.name.clone()).collect()
         };
         let mut unavailable = names(&|node| {
             is_down_or_unresponsive(node) || node.conditions.iter().any(|found| found.critical)
         });
-        unavailable.extend(down.iter().cloned());
+        for node in down {
+            unavailable.extend(ring.shards().iter().map(|shard| shard.member_name(node)));
+        }
         Self {
             ring,
             unavailable,
@@ -61,11 +64,15 @@ impl<'a> UsableNodes<'a> {
         self.node_is_available(id) && !self.disk_full.contains(self.node_name(id))
     }
 
-    /// Returns how many members would still be running, and how many there are in total.
-    pub fn running_and_total_members(&self) -> (usize, usize) {
-        let members = self.ring.members();
-        let left = members.iter().filter(|member| self.node_is_available(member.id));
-        (left.count(), members.len())
+    /// True if all shards that the node `name` has in the ring are available.
+    pub fn is_whole_node_available(&self, name: &str) -> bool {
+        self.ring.shards().iter().all(|shard| !self.unavailable.contains(&shard.member_name(name)))
+    }
+
+    /// Returns how many nodes would still be running with all their shards, and how many there are in total.
+    pub fn running_and_total_nodes(&self) -> (usize, usize) {
+        let left = self.ring.nodes().filter(|node| self.is_whole_node_available(&node.name));
+        (left.count(), self.ring.node_count())
     }
 
     /// Returns the sites that would still have a running node, or the ring's home site if none would.
@@ -79,8 +86,9 @@ impl<'a> UsableNodes<'a> {
 
     /// Whether a majority of the members would be left, which changes to the ring and to buckets need.
     pub fn has_majority(&self) -> bool {
-        let (left, all) = self.running_and_total_members();
-        2 * left > all
+        let members = self.ring.members();
+        2 * members.iter().filter(|member| self.node_is_available(member.id)).count()
+            > members.len()
     }
 }
 
@@ -114,13 +122,17 @@ impl PartitionsWithoutQuorum {
         let reads = |id| nodes.node_can_serve_reads(id);
         // A node that has lost its data has also lost its Paxos promises, and does not vote.
         let writes = |id| nodes.node_can_accept_writes(id) && (!is_strong || reads(id));
-        // Any other member of the site can serve as a fallback, but does not count towards PR or PW.
+        // The same shard of any other node of the site can serve as a fallback, but does not count towards
+        // PR or PW.
         let serving = ring.owners_serving_site(Partition(0), bucket.placement(), site);
         let serving = serving.filter(|_| bucket.sloppy && !is_strong);
         let members = serving.iter().flat_map(|owners| ring.members_in_site(owners.site));
-        let members: Vec<NodeId> = members.map(|member| member.id).collect();
+        let members: Vec<&Member> = members.collect();
         let is_met_sloppily = |quorum: &Quorum, usable: &dyn Fn(NodeId) -> bool| {
-            let spare = members.iter().copied().filter(|id| !quorum.has_voter(*id) && usable(*id));
+            let shard = quorum.voters().find_map(|id| ring.member(id)).map(|owner| owner.shard);
+            let same = members.iter().filter(|member| Some(member.shard) == shard);
+            let spare =
+                same.map(|member| member.id).filter(|id| !quorum.has_voter(*id) && usable(*id));
             let spare: Vec<NodeId> = spare.take(bucket.n.into()).collect();
             quorum.is_met_with_fallbacks(usable, SloppyFallbacks::Spare(&spare))
         };

@@ -9,7 +9,7 @@ use quorate_runtime::cluster::{
     AUTONOMOUS_SITE_MEMBERS_MIN,
     hybrid_clock::{CLOCK_AGREEMENT_TOLERANCE_MS, clocks_confirm_time},
 };
-use quorate_wire::{ClusterStatus, NodeStatus};
+use quorate_wire::{NodeStatus, by_node::ClusterReport};
 
 use super::availability::UsableNodes;
 
@@ -25,15 +25,15 @@ pub fn describe_clock_offset(node: &NodeStatus) -> Option<String> {
     Some(format!("the clock of {name} is {seconds}.{tenth} s {direction} the median of all clocks"))
 }
 
-/// Returns whether the running nodes among `members` confirm a time; `None` if they are no majority. An
-/// unknown clock counts as correct.
+/// Returns whether the running nodes among `members`, the first shards of nodes, confirm a time; `None` if
+/// they are no majority. An unknown clock counts as correct.
 fn running_clocks_agree<'a>(
     members: impl Iterator<Item = &'a Member>,
-    status: &ClusterStatus,
+    status: &ClusterReport,
     nodes: &UsableNodes<'_>,
 ) -> Option<bool> {
     let (stopped, running): (Vec<_>, Vec<_>) =
-        members.partition(|member| nodes.unavailable.contains(&member.name));
+        members.partition(|node| !nodes.is_whole_node_available(&node.name));
     let offset_ms = |member: &&Member| {
         let row = status.nodes.iter().find(|node| node.name == member.name);
         row.and_then(|row| row.clock_offset_ms).unwrap_or(0)
@@ -45,18 +45,19 @@ fn running_clocks_agree<'a>(
 }
 
 /// True if a majority of all members is running, but their clocks confirm no time.
-pub(super) fn clocks_disagree(status: &ClusterStatus, nodes: &UsableNodes<'_>) -> bool {
-    running_clocks_agree(nodes.ring.members().iter(), status, nodes) == Some(false)
+pub(super) fn clocks_disagree(status: &ClusterReport, nodes: &UsableNodes<'_>) -> bool {
+    running_clocks_agree(nodes.ring.nodes(), status, nodes) == Some(false)
 }
 
 /// True if a node that starts in one of the surviving sites would reach enough of `nodes` to confirm cluster
 /// time, but their clocks would prevent it.
-pub fn clocks_prevent_confirmation(status: &ClusterStatus, nodes: &UsableNodes<'_>) -> bool {
+pub fn clocks_prevent_confirmation(status: &ClusterReport, nodes: &UsableNodes<'_>) -> bool {
     let ring = nodes.ring;
-    let in_cluster = running_clocks_agree(ring.members().iter(), status, nodes);
+    let in_cluster = running_clocks_agree(ring.nodes(), status, nodes);
     nodes.surviving_sites().into_iter().any(|site| {
-        let is_autonomous = ring.members_in_site(site).count() >= AUTONOMOUS_SITE_MEMBERS_MIN;
-        let in_site = running_clocks_agree(ring.members_in_site(site), status, nodes);
+        let local = ring.nodes().filter(|node| node.site == site);
+        let is_autonomous = local.clone().count() >= AUTONOMOUS_SITE_MEMBERS_MIN;
+        let in_site = running_clocks_agree(local, status, nodes);
         // One confirmation is enough, and `Some(true)` is the greatest value.
         in_cluster.max(in_site.filter(|_| is_autonomous)) == Some(false)
     })
@@ -64,8 +65,8 @@ pub fn clocks_prevent_confirmation(status: &ClusterStatus, nodes: &UsableNodes<'
 
 #[cfg(test)]
 mod tests {
-    use quorate_ring::{PartitionCount, Ring};
-    use quorate_wire::NodeState;
+    use quorate_ring::{PartitionCount, Ring, ShardCount};
+    use quorate_wire::{ClusterStatus, NodeState};
 
     use super::*;
 
@@ -86,9 +87,17 @@ mod tests {
                 });
             }
         }
-        let ring = Ring::initial(members, PartitionCount::new(64).unwrap(), 1, 3).unwrap();
+        let status = ClusterReport::new(status, None);
         let down: Vec<String> = (0..down).map(|at| format!("n{at}")).collect();
-        clocks_prevent_confirmation(&status, &UsableNodes::new(&ring, &status, &down))
+        let [plain, sharded] = [1, 4].map(|shards| {
+            let (shards, partitions) =
+                (ShardCount::new(shards).unwrap(), PartitionCount::new(64).unwrap());
+            let ring =
+                Ring::initial_with_shards(members.clone(), shards, partitions, 1, 3).unwrap();
+            clocks_prevent_confirmation(&status, &UsableNodes::new(&ring, &status, &down))
+        });
+        assert_eq!(plain, sharded, "the shards of a node have one clock");
+        plain
     }
 
     #[test]

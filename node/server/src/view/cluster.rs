@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_ring::{Phase, SiteCounts};
 use quorate_wire::{
-    BucketInfo, ClusterStatus, GcBlocker, IndexBuild, NodeCondition, NodeJob, NodeState,
-    NodeStatus, PairStatus, RepairReport, SiteLag, upgrade::UpgradeState,
+    BucketInfo, GcBlocker, IndexBuild, NodeCondition, NodeJob, NodeState, NodeStatus, PairStatus,
+    RepairReport, SiteLag,
+    by_node::{ClusterReport, NodeReport, ShardReport},
+    upgrade::UpgradeState,
 };
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
@@ -41,6 +43,9 @@ struct ClusterView<'a> {
     epoch: u64,
     #[schemars(with = "String")]
     ring_state: Phase,
+    /// The number of shards that each node has in the ring. Absent unless some node has several.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    shards: Option<usize>,
     /// The node whose view this is; null if it runs release 0.5.0.
     seen_by: Option<&'a str>,
     /// The total of the nodes that responded.
@@ -53,8 +58,14 @@ struct ClusterView<'a> {
 }
 
 impl<'a> StatusView<'a> {
-    /// Creates the view, and sums the nodes' hints and corrupt records.
-    pub fn new(status: &'a ClusterStatus, health: &'a ClusterHealth) -> Self {
+    /// Creates the view, and sums the nodes' hints and corrupt records. `lists_shards` expands each node.
+    pub fn new(report: &'a ClusterReport, health: &'a ClusterHealth, lists_shards: bool) -> Self {
+        let (status, has_shards) = (&report.by_shard, report.has_shards());
+        let node_view = |node: &'a NodeReport| NodeView {
+            total: FiguresView::new(node),
+            shards_running: has_shards.then(|| node.running_shards()),
+            shards: node.shards.iter().filter(|_| lists_shards).map(ShardView::new).collect(),
+        };
         Self {
             health,
             cluster: ClusterView {
@@ -62,22 +73,23 @@ impl<'a> StatusView<'a> {
                 id: &status.cluster_id,
                 epoch: status.epoch,
                 ring_state: status.ring_state,
-                seen_by: status.observer(),
-                hints: status.nodes.iter().map(|node| node.hints_held).sum(),
-                corrupt: status.nodes.iter().map(|node| node.corrupt).sum(),
+                shards: has_shards.then_some(report.ring_shards),
+                seen_by: report.observer(),
+                hints: report.nodes.iter().map(|node| node.hints_held).sum(),
+                corrupt: report.nodes.iter().map(|node| node.corrupt).sum(),
                 under_replicated: status
                     .under_replicated
                     .as_ref()
                     .map_or(&[], |short| &short.buckets),
-                gc_blockers: nodes_blocking_tombstone_gc(&status.nodes),
+                gc_blockers: nodes_blocking_tombstone_gc(&report.nodes),
             },
             cluster_version: (status.upgrade() != UpgradeState::Unknown)
                 .then(|| status.cluster_version.get()),
             upgrade: status.upgrade(),
-            upgrade_blocked_by: status.upgrade_blockers().map(|node| &*node.name).collect(),
-            nodes: status.nodes.iter().map(NodeView::new).collect(),
-            departed: status.departed.iter().map(NodeView::new).collect(),
-            sites: SiteView::from_nodes(&status.nodes),
+            upgrade_blocked_by: report.upgrade_blockers().map(|node| &*node.name).collect(),
+            nodes: report.nodes.iter().map(node_view).collect(),
+            departed: report.departed.iter().map(node_view).collect(),
+            sites: SiteView::from_nodes(&report.nodes),
         }
     }
 }
@@ -97,7 +109,7 @@ pub struct SiteView<'a> {
 
 impl<'a> SiteView<'a> {
     /// Returns the sites of these nodes, in the order of their names. Nothing if there is only one.
-    pub fn from_nodes(nodes: &'a [NodeStatus]) -> Vec<Self> {
+    pub fn from_nodes(nodes: &'a [NodeReport]) -> Vec<Self> {
         let mut names: BTreeSet<&str> = nodes.iter().map(|node| node.site.as_str()).collect();
         names.remove("");
         let site = |name: &&'a str| {
@@ -118,7 +130,7 @@ impl<'a> SiteView<'a> {
 
 /// Combines the lag that the nodes of two sites report about each other. During a network partition, only one
 /// side's reports are available.
-fn lag_between_sites(nodes: &[NodeStatus], site: &str, other: &str) -> Option<SiteLag> {
+fn lag_between_sites(nodes: &[NodeReport], site: &str, other: &str) -> Option<SiteLag> {
     let reports = |from: &str, about: &str| -> Vec<&SiteLag> {
         let lags = nodes.iter().filter(|node| node.site == from).flat_map(|node| &node.site_lags);
         lags.filter(|lag| lag.site == about).collect()
@@ -134,9 +146,40 @@ fn lag_between_sites(nodes: &[NodeStatus], site: &str, other: &str) -> Option<Si
     })
 }
 
-/// One node. The figures that only the node itself knows are null if it has not responded.
+/// One node, with the sums and the worst state of its shards.
 #[derive(Debug, Serialize, JsonSchema)]
 struct NodeView<'a> {
+    #[serde(flatten)]
+    total: FiguresView<'a>,
+    /// How many shards the node is known to run, including idle ones. Absent unless some node has several.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    shards_running: Option<usize>,
+    /// Only on the command line, with `--shards`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(skip)]
+    shards: Vec<ShardView<'a>>,
+}
+
+/// One shard of a node.
+#[derive(Debug, Serialize)]
+struct ShardView<'a> {
+    shard: u8,
+    /// True if the ring has no use for the shard.
+    idle: bool,
+    #[serde(flatten)]
+    own: FiguresView<'a>,
+}
+
+impl<'a> ShardView<'a> {
+    fn new(report: &'a ShardReport) -> Self {
+        let own = FiguresView::new(&report.status);
+        Self { shard: report.shard.get(), idle: !report.is_used, own }
+    }
+}
+
+/// The figures of a node or a shard. Those that only it knows are null if it has not responded.
+#[derive(Debug, Serialize, JsonSchema)]
+struct FiguresView<'a> {
     name: &'a str,
     id: &'a str,
     address: &'a str,
@@ -196,7 +239,7 @@ struct OldestPair<'a> {
     seconds: u64,
 }
 
-impl<'a> NodeView<'a> {
+impl<'a> FiguresView<'a> {
     fn new(node: &'a NodeStatus) -> Self {
         let reported = |figure| node.has_answered().then_some(figure);
         let hints_for = node.hints_for.iter();

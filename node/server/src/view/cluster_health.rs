@@ -15,8 +15,9 @@ use std::{
 
 use quorate_ring::{NodeId, Phase, Ring};
 use quorate_wire::{
-    BucketInfo, ClusterStatus, ConditionKind, ConnectCause, GcBlocker, NodeState, NodeStatus,
-    RingStatus, upgrade::UpgradeState,
+    BucketInfo, ConditionKind, ConnectCause, GcBlocker, NodeState, NodeStatus, RingStatus,
+    by_node::{ClusterReport, NodeReport, ShardReport},
+    upgrade::UpgradeState,
 };
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -27,7 +28,7 @@ use super::{
         UnavailableOperation, UsableNodes, is_down_or_unresponsive, unavailable_operations,
     },
     clocks::{clocks_disagree, describe_clock_offset},
-    health::ring_change_stall_reasons,
+    health::{is_informational, ring_change_stall_reasons},
     text_formats::format_duration,
 };
 
@@ -106,23 +107,25 @@ impl ClusterHealth {
     /// Derives the conditions. `layout` is the ring that serves reads with the buckets, and `ring_change` the
     /// progress of a running change. Either is `None` if it could not be fetched.
     pub fn assess(
-        status: &ClusterStatus,
+        report: &ClusterReport,
         layout: Option<(&Ring, &[BucketInfo])>,
         ring_change: Option<&RingStatus>,
     ) -> Self {
-        let nodes = &status.nodes;
+        let (status, nodes) = (&report.by_shard, &report.nodes);
         let is_member = |node: &NodeStatus| match layout {
             Some((ring, _)) => ring.member(NodeId::from_name(&node.name)).is_some(),
             None => node.owned_millionths != 0,
         };
-        let members: Vec<&NodeStatus> = nodes.iter().filter(|node| is_member(node)).collect();
-        let mut all = Vec::from_iter(no_majority_condition(&members));
-        let has_majority = all.is_empty();
+        let members: Vec<&NodeReport> = nodes.iter().filter(|node| is_member(node)).collect();
+        let voters = report.members().filter(|shard| is_member(shard));
+        let missing = voters.clone().filter(|shard| is_down_or_unresponsive(shard)).count();
+        let has_majority = missing == 0 || 2 * missing < voters.count();
+        let mut all = Vec::from_iter((!has_majority).then(|| no_majority_condition(&members)));
         let unavailable = layout.map(|(ring, buckets)| {
-            let usable = UsableNodes::new(ring, status, &[]);
+            let usable = UsableNodes::new(ring, report, &[]);
             let failing = unavailable_operations(&usable, buckets);
-            all.extend(availability_conditions(status, &usable, &failing));
-            all.extend(clock_conditions(status, &usable, &members));
+            all.extend(availability_conditions(report, &usable, &failing));
+            all.extend(clock_conditions(report, &usable, &members));
             failing
         });
         if unavailable.is_none() {
@@ -133,8 +136,8 @@ impl ClusterHealth {
         let mut lost_sites: BTreeSet<&str> =
             members.iter().map(|node| node.site.as_str()).collect();
         lost_sites.retain(|site| {
-            !site.is_empty()
-                && !members.iter().any(|node| node.site == *site && node.state.is_alive())
+            let is_up = |shard: &NodeStatus| shard.site == *site && shard.state.is_alive();
+            !site.is_empty() && !report.members().any(|shard| is_member(shard) && is_up(shard))
         });
         all.extend(lost_sites.iter().map(|site| {
             let message =
@@ -146,12 +149,19 @@ impl ClusterHealth {
         let is_stable = status.ring_state == Phase::Stable;
         let successors =
             if is_stable { pair_with_new_nodes(&members, nodes) } else { BTreeMap::new() };
-        for node in nodes.iter().chain(&status.departed) {
+        let not_connected = report.members().flat_map(|shard| &shard.unreachable);
+        let not_connected = not_connected.map(|(peer, _)| peer.as_str()).collect();
+        for node in nodes.iter().chain(&report.departed) {
             // Both sides of a network partition would otherwise be told to remove each other.
             let may_remove = has_majority && !lost_sites.contains(node.site.as_str());
             let successor = successors.get(node.name.as_str()).copied();
             let liveness = liveness_condition(node, is_member(node), may_remove, successor);
-            let found = liveness.into_iter().chain(self_reported_conditions(node, has_majority));
+            // A node that runs must not be mistaken for one that can be removed as dead.
+            let is_running = node.used_shards().any(|shard| responds(&shard.status));
+            let liveness = liveness.filter(|_| !is_running || node.applicant);
+            let found =
+                liveness.into_iter().chain(unreachable_shards_condition(node, &not_connected));
+            let found = found.chain(self_reported_conditions(node, has_majority));
             all.extend(found.map(|condition| condition.with_node(&node.name)));
         }
         if let Some(ring) = ring_change.filter(|ring| ring.state != Phase::Stable) {
@@ -168,6 +178,9 @@ impl ClusterHealth {
             );
         }
         all.extend(connection_conditions(nodes));
+        if is_stable {
+            all.extend(idle_shards_condition(&members, report.ring_shards));
+        }
         for GcBlocker { node, reason, seconds } in nodes_blocking_tombstone_gc(nodes) {
             let time = format_duration(*seconds);
             let message = format!("{node} has blocked tombstone GC for {time}: it {reason}");
@@ -175,10 +188,10 @@ impl ClusterHealth {
         }
         let under_replicated = status.under_replicated.as_ref().map(ToString::to_string);
         for (kind, severity, message) in [
-            ("majority_rebuilding", Critical, majority_rebuilding_warning(nodes)),
+            ("majority_rebuilding", Critical, majority_rebuilding_warning(report)),
             ("mixed_authorities", Warning, mixed_ca_warning(nodes)),
             ("under_replicated", Warning, under_replicated),
-            ("upgrade_unfinished", Info, unfinished_upgrade_warning(status)),
+            ("upgrade_unfinished", Info, unfinished_upgrade_warning(report)),
         ] {
             all.extend(message.map(|message| Condition::new(kind, severity, message)));
         }
@@ -195,32 +208,95 @@ fn format_truncated_name_list(names: &[&str]) -> String {
     }
 }
 
-fn no_majority_condition(members: &[&NodeStatus]) -> Option<Condition> {
+fn no_majority_condition(members: &[&NodeReport]) -> Condition {
     let reachable = members.iter().filter(|node| !is_down_or_unresponsive(node));
     let reachable: Vec<&str> = reachable.map(|node| node.name.as_str()).collect();
-    (!members.is_empty() && 2 * reachable.len() <= members.len()).then(|| {
-        let message = format!(
-            "no majority: only {} of {} members respond ({}), so the ring, buckets and permissions cannot \
+    let message = format!(
+        "no majority: only {} of {} members respond ({}), so the ring, buckets and permissions cannot \
              be changed. This may be a network partition, with the others still serving clients. Keep them \
              in the ring until you know that they are stopped. To ask one of them",
-            reachable.len(),
-            members.len(),
-            format_truncated_name_list(&reachable)
+        reachable.len(),
+        members.len(),
+        format_truncated_name_list(&reachable)
+    );
+    let other = members.iter().find(|node| is_down_or_unresponsive(node));
+    let address = other.map_or("", |node| &node.address);
+    Condition::new("no_majority", Critical, message)
+        .with_suggested_command(format!("quorate cluster status --pin --node {address}"))
+}
+
+const fn responds(shard: &NodeStatus) -> bool {
+    shard.has_answered() && shard.state.is_alive()
+}
+
+/// Names some shards of a node, as in "shards 1, 3 of db1".
+fn format_shards(node: &NodeReport, shards: &[&ShardReport]) -> String {
+    let numbers: Vec<String> = shards.iter().map(|shard| shard.shard.get().to_string()).collect();
+    let plural = if shards.len() == 1 { "" } else { "s" };
+    format!("shard{plural} {} of {}", numbers.join(", "), node.name)
+}
+
+/// Returns a condition if only some shards of a node can be reached. They run in one process, so the likely
+/// cause is a firewall. `not_connected` has the members to which some other member cannot connect.
+fn unreachable_shards_condition(
+    node: &NodeReport,
+    not_connected: &BTreeSet<&str>,
+) -> Option<Condition> {
+    let (mut reached, mut missed): (Vec<_>, Vec<_>) =
+        node.used_shards().partition(|shard| responds(&shard.status));
+    if missed.is_empty() {
+        // The observer may be a sibling, whose packets pass no firewall.
+        (missed, reached) = node
+            .used_shards()
+            .partition(|shard| not_connected.contains(shard.status.name.as_str()));
+    }
+    // A shard that cannot respond may have reported why.
+    missed.retain(|shard| shard.status.conditions.iter().all(|found| !found.critical));
+    if missed.is_empty() || reached.is_empty() {
+        return None;
+    }
+    let addresses: Vec<&str> = missed.iter().map(|shard| shard.status.address.as_str()).collect();
+    let message = format!(
+        "{} cannot be reached, although the node is running. Unless it is just starting or stopping, allow \
+         UDP traffic to and from {} in all firewalls, and check its log",
+        format_shards(node, &missed),
+        addresses.join(", ")
+    );
+    Some(Condition::new("shard_unreachable", Warning, message))
+}
+
+/// Returns a condition if nodes run more shards than the ring has, as they do before or after a change of
+/// that number.
+fn idle_shards_condition(members: &[&NodeReport], in_ring: usize) -> Option<Condition> {
+    let ahead = members.iter().filter(|node| node.running_shards() > in_ring);
+    let fewest = ahead.clone().map(|node| node.running_shards()).min()?;
+    let names: Vec<&str> = ahead.map(|node| node.name.as_str()).collect();
+    let idle = |message| Condition::new("idle_shards", Info, message);
+    Some(if members.len() == 1 {
+        idle(format!("{} runs {fewest} shards, but a ring of one node uses only one", names[0]))
+    } else if names.len() < members.len() || !fewest.is_power_of_two() {
+        idle(format!(
+            "these nodes run more shards than the ring's {in_ring}, and leave them idle: {}. Set shards to \
+             the same number on all nodes",
+            format_truncated_name_list(&names)
+        ))
+    } else {
+        let message = format!(
+            "all nodes run at least {fewest} shards, but the ring uses {in_ring}. Restart them with shards = \
+             {in_ring} or, to use the idle shards"
         );
-        let other = members.iter().find(|node| is_down_or_unresponsive(node));
-        let address = other.map_or("", |node| &node.address);
-        Condition::new("no_majority", Critical, message)
-            .with_suggested_command(format!("quorate cluster status --pin --node {address}"))
+        idle(message).with_suggested_command(format!("quorate ring stage shards {fewest}"))
     })
 }
 
 /// Describes the failing operations, with one condition for all buckets that are affected alike.
 fn availability_conditions(
-    status: &ClusterStatus,
+    report: &ClusterReport,
     usable: &UsableNodes<'_>,
     failing: &[UnavailableOperation],
 ) -> Vec<Condition> {
-    let (running, members) = usable.running_and_total_members();
+    let status = &report.by_shard;
+    let (running, members) = usable.running_and_total_nodes();
     if failing.is_empty() && running < members {
         // The quorums were counted in one ring, and on the assumption that each replica is complete.
         let lacks_records = |node: &NodeStatus| node.gaps > 0 || node.has_data_loss();
@@ -269,18 +345,18 @@ fn availability_conditions(
 
 /// Returns the conditions of the clocks of running members.
 fn clock_conditions(
-    status: &ClusterStatus,
+    report: &ClusterReport,
     usable: &UsableNodes<'_>,
-    members: &[&NodeStatus],
+    members: &[&NodeReport],
 ) -> Vec<Condition> {
     let mut all = Vec::new();
-    if clocks_disagree(status, usable) {
+    if clocks_disagree(report, usable) {
         let message = "no majority of the running members' clocks agrees to within a second, so nodes may \
                        use different times, and a node that restarts may be unable to confirm cluster time. \
                        Synchronize the clocks of all nodes with NTP before you restart any";
         all.push(Condition::new("clocks_disagree", Warning, message.to_owned()));
     }
-    for node in members.iter().filter(|node| !usable.unavailable.contains(&node.name)) {
+    for node in members.iter().filter(|node| usable.is_whole_node_available(&node.name)) {
         let name = &node.name;
         if node.lacks_cluster_time {
             let message = format!(
@@ -301,8 +377,8 @@ fn clock_conditions(
 /// Maps members that are down to nodes of their site that ask to join, one to one. Prefers a node at the
 /// member's address, and then one in its zone.
 fn pair_with_new_nodes<'a>(
-    members: &[&'a NodeStatus],
-    nodes: &'a [NodeStatus],
+    members: &[&'a NodeReport],
+    nodes: &'a [NodeReport],
 ) -> BTreeMap<&'a str, &'a str> {
     let mut candidates = Vec::new();
     for new in nodes.iter().filter(|node| node.applicant && node.state == NodeState::Joining) {
@@ -374,12 +450,11 @@ fn liveness_condition(
 }
 
 /// Returns the conditions that follow from a node's own report.
-fn self_reported_conditions(node: &NodeStatus, has_majority: bool) -> Vec<Condition> {
-    let NodeStatus { name, corrupt, repaired, quarantine, .. } = node;
+fn self_reported_conditions(node: &NodeReport, has_majority: bool) -> Vec<Condition> {
+    let NodeStatus { name, corrupt, repaired, quarantine, .. } = &**node;
     let mut all = Vec::new();
     for found in &node.conditions {
-        let severity = if matches!(found.kind, ConditionKind::NotAdmitted | ConditionKind::LeftRing)
-        {
+        let severity = if is_informational(found.kind) {
             Info
         } else if found.critical
             || matches!(found.kind, ConditionKind::DiskFull | ConditionKind::DataLoss)
@@ -407,8 +482,14 @@ fn self_reported_conditions(node: &NodeStatus, has_majority: bool) -> Vec<Condit
         all.push(Condition::new("transfer_stalled", Warning, message));
     }
     if node.rebuilding {
-        let message =
-            format!("{name} is rebuilding: its replicas do not count towards read quorums");
+        let (some, others): (Vec<_>, Vec<_>) =
+            node.used_shards().partition(|shard| shard.status.rebuilding);
+        let subject = if others.is_empty() { name.clone() } else { format_shards(node, &some) };
+        let (verb, whose) =
+            if others.is_empty() || some.len() == 1 { ("is", "its") } else { ("are", "their") };
+        let message = format!(
+            "{subject} {verb} rebuilding: {whose} replicas do not count towards read quorums"
+        );
         all.push(Condition::new("rebuilding", Warning, message));
     }
     if *quarantine > 0 {
@@ -445,7 +526,7 @@ fn self_reported_conditions(node: &NodeStatus, has_majority: bool) -> Vec<Condit
 
 /// Returns a condition for each failed connection between two live nodes. Also returns one for each node that
 /// may appear down only because of a certificate or network problem, which it cannot report itself.
-fn connection_conditions(nodes: &[NodeStatus]) -> Vec<Condition> {
+fn connection_conditions(nodes: &[NodeReport]) -> Vec<Condition> {
     let is_up = |name: &str| nodes.iter().any(|node| node.name == name && node.state.is_alive());
     let mut all = Vec::new();
     let mut explained = BTreeSet::new();
@@ -467,7 +548,7 @@ fn connection_conditions(nodes: &[NodeStatus]) -> Vec<Condition> {
 
 /// Returns each member that has blocked tombstone GC for a minute or more, with the longest time that a node
 /// reports. Shorter blocks are usual.
-pub(super) fn nodes_blocking_tombstone_gc(nodes: &[NodeStatus]) -> Vec<&GcBlocker> {
+pub(super) fn nodes_blocking_tombstone_gc(nodes: &[NodeReport]) -> Vec<&GcBlocker> {
     let reports = nodes.iter().filter_map(|node| node.gc_blocker.as_ref());
     let mut blockers: Vec<_> = reports.filter(|blocker| blocker.seconds >= 60).collect();
     blockers.sort_by_key(|blocker| (&blocker.node, Reverse(blocker.seconds)));
@@ -477,9 +558,9 @@ pub(super) fn nodes_blocking_tombstone_gc(nodes: &[NodeStatus]) -> Vec<&GcBlocke
 
 /// Returns a warning if most members have lost their data. Their rebuild needs the agreement of a
 /// majority, which then does not exist.
-fn majority_rebuilding_warning(nodes: &[NodeStatus]) -> Option<String> {
-    let rebuilding = nodes.iter().filter(|node| node.rebuilding).count();
-    (2 * rebuilding > nodes.len()).then(|| {
+fn majority_rebuilding_warning(report: &ClusterReport) -> Option<String> {
+    let rebuilding = report.members().filter(|shard| shard.rebuilding).count();
+    (2 * rebuilding > report.members().count()).then(|| {
         "most members have lost their data, so they cannot rebuild automatically. Stop them, \
          remove them (quorate ring stage remove NODE --dead, then quorate ring plan), and let \
          them join again with empty data directories. Keep the old directories: their \
@@ -489,7 +570,7 @@ fn majority_rebuilding_warning(nodes: &[NodeStatus]) -> Option<String> {
 }
 
 /// Returns a warning if the nodes are not all at the same step of a CA rotation.
-fn mixed_ca_warning(nodes: &[NodeStatus]) -> Option<String> {
+fn mixed_ca_warning(nodes: &[NodeReport]) -> Option<String> {
     let mut steps: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     for node in nodes.iter().filter(|node| !node.issuer.is_empty()) {
         let step = (&node.issuer, &node.trusted_issuers);
@@ -507,8 +588,9 @@ fn mixed_ca_warning(nodes: &[NodeStatus]) -> Option<String> {
 }
 
 /// Returns the warning for an unfinished upgrade.
-fn unfinished_upgrade_warning(status: &ClusterStatus) -> Option<String> {
-    let blockers: Vec<&str> = status.upgrade_blockers().map(|node| &*node.name).collect();
+fn unfinished_upgrade_warning(report: &ClusterReport) -> Option<String> {
+    let status = &report.by_shard;
+    let blockers: Vec<&str> = report.upgrade_blockers().map(|node| &*node.name).collect();
     let next = match status.upgrade() {
         UpgradeState::Finalized | UpgradeState::Unknown => return None,
         UpgradeState::Blocked => format!(

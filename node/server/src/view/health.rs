@@ -16,6 +16,14 @@ pub(crate) const CERTIFICATE_RENEWAL_ADVICE: &str =
 pub(crate) const DISK_SPACE_ADVICE: &str =
     "free space, enlarge the disk, delete data, or add a node to its zone";
 
+/// True for advice, and for the ordinary steps of adding and removing a node.
+pub(crate) const fn is_informational(kind: ConditionKind) -> bool {
+    matches!(
+        kind,
+        ConditionKind::NotAdmitted | ConditionKind::LeftRing | ConditionKind::LockSaturated
+    )
+}
+
 /// Returns the condition of a node whose `free` bytes are fewer than `disk_free_min`.
 pub(crate) fn disk_full_condition(name: &str, free: u64) -> NodeCondition {
     // A disk without inodes reports no free bytes.

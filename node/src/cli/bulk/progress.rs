@@ -9,7 +9,7 @@ use std::{
 use indicatif::{ProgressBar, ProgressStyle};
 use quorate_client::Client;
 use quorate_server::view::escape::escape_line;
-use quorate_wire::{ClusterStatus, ErrorCode};
+use quorate_wire::{ClusterStatus, ErrorCode, by_node::ClusterReport};
 use tokio::{
     task::JoinHandle,
     time::{interval, sleep},
@@ -130,7 +130,8 @@ pub(crate) async fn detect_full_disk_stall(
 
 /// Returns an error that names the nodes with full disks, if there are any.
 fn full_disk_failure(status: &ClusterStatus, last_error: &str, resume: &str) -> Option<Failure> {
-    let full = status.nodes.iter().filter(|node| node.disk_low.is_some());
+    let report = ClusterReport::new(status.clone(), None);
+    let full = report.nodes.iter().filter(|node| node.disk_low.is_some());
     let full: Vec<&str> = full.map(|node| node.name.as_str()).collect();
     let message = format!(
         "no progress for a minute: the disk is full on {} (last error: {last_error})",

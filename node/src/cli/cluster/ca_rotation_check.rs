@@ -2,10 +2,10 @@
 //!
 //! Established connections keep working with old certificates, so a missed node looks healthy until restart.
 
-use quorate_wire::NodeStatus;
+use quorate_wire::{NodeStatus, by_node::NodeReport};
 
 /// Returns a warning if `node` could not connect to all others after a restart.
-pub(super) fn restart_lockout_warning(node: &NodeStatus, nodes: &[NodeStatus]) -> Option<String> {
+pub(super) fn restart_lockout_warning(node: &NodeStatus, nodes: &[NodeReport]) -> Option<String> {
     let rejects =
         |one: &NodeStatus, other: &NodeStatus| !one.trusted_issuers.contains(&other.issuer);
     let peers: Vec<&str> = nodes

@@ -3,6 +3,7 @@
 use quorate_client::Client;
 use quorate_wire::{
     ErrorCode,
+    by_node::ClusterReport,
     upgrade::{UpgradeState, check_no_older_release},
 };
 use serde_json::json;
@@ -15,12 +16,12 @@ pub(super) async fn run(
     is_confirmed: bool,
     out: &mut CommandOutput,
 ) -> Result<(), Failure> {
-    let status = client.admin().status().await?;
+    let report = ClusterReport::new(client.admin().status().await?, None);
     // The cluster checks this too, but the operator should learn it before being asked to confirm.
-    check_no_older_release(status.upgrade_blockers()).map_err(quorate_client::Error::from)?;
+    check_no_older_release(report.upgrade_blockers()).map_err(quorate_client::Error::from)?;
     if !is_confirmed
         && matches!(
-            status.upgrade(),
+            report.by_shard.upgrade(),
             UpgradeState::Blocked | UpgradeState::Ready | UpgradeState::Unknown
         )
     {

@@ -15,7 +15,10 @@ use quorate_server::view::{
     cluster::SiteView,
     text_formats::format_duration,
 };
-use quorate_wire::{BucketInfo, ClusterStatus, ConditionKind, ErrorCode, Mode, NodeStatus};
+use quorate_wire::{
+    BucketInfo, ConditionKind, ErrorCode, Mode,
+    by_node::{ClusterReport, NodeReport, node_of},
+};
 use serde_json::{Value, json};
 
 use super::ca_rotation_check::restart_lockout_warning;
@@ -38,7 +41,7 @@ pub(crate) struct SafeToStopArgs {
 }
 
 /// Describes the problems of the nodes that are meant to keep running.
-fn unhealthy_node_notes(status: &ClusterStatus, down: &[String]) -> Vec<String> {
+fn unhealthy_node_notes(status: &ClusterReport, down: &[String]) -> Vec<String> {
     let mut all = Vec::new();
     for node in status.nodes.iter().filter(|node| !down.contains(&node.name)) {
         if is_down_or_unresponsive(node) {
@@ -136,7 +139,7 @@ impl BucketAvailability {
 
 /// Returns the reasons why the nodes should not stop.
 fn reasons_not_to_stop(
-    status: &ClusterStatus,
+    status: &ClusterReport,
     left: &[BucketAvailability],
     after: &UsableNodes<'_>,
     down: &[String],
@@ -150,8 +153,8 @@ fn reasons_not_to_stop(
             }
         }
     }
-    if status.ring_state != Phase::Stable {
-        let state = &status.ring_state;
+    let state = status.by_shard.ring_state;
+    if state != Phase::Stable {
         reasons.push(format!(
             "the ring is {state}: the ring change cannot finish unless all participating nodes \
              are up"
@@ -160,7 +163,8 @@ fn reasons_not_to_stop(
     // The nodes that are to stop need a time when they return, even if too few are left meanwhile.
     let returned = UsableNodes::new(after.ring, status, &[]);
     if [after, &returned].iter().any(|nodes| clocks_prevent_confirmation(status, nodes)) {
-        let offsets: Vec<String> = status.nodes.iter().filter_map(describe_clock_offset).collect();
+        let offsets: Vec<String> =
+            status.nodes.iter().filter_map(|node| describe_clock_offset(node)).collect();
         reasons.push(format!(
             "the clocks differ too much to confirm cluster time, so a node that starts would reject requests \
              that involve a TTL ({}). Synchronize all clocks with NTP first",
@@ -179,8 +183,10 @@ fn reasons_not_to_stop(
                 "{name} holds {hints} hints for other nodes, which would not be delivered"
             ));
         }
-        if !stops && node.hints_owed > 0 && !after.unavailable.contains(name) {
-            let hints = node.hints_owed;
+        let shards = node.used_shards().map(|shard| &shard.status);
+        let available = shards.filter(|shard| !after.unavailable.contains(&shard.name));
+        let hints: u64 = available.map(|shard| shard.hints_owed).sum();
+        if !stops && hints > 0 {
             reasons.push(format!(
                 "{name} has not received {hints} writes yet, which other nodes hold as hints"
             ));
@@ -191,7 +197,7 @@ fn reasons_not_to_stop(
 
 /// Returns warnings that do not forbid the stop.
 fn non_blocking_warnings(
-    status: &ClusterStatus,
+    status: &ClusterReport,
     after: &UsableNodes<'_>,
     buckets: &[BucketInfo],
     down: &[String],
@@ -211,14 +217,14 @@ fn non_blocking_warnings(
             warnings.push(format!("{name} is behind other replicas by {keys} keys"));
         }
     }
-    warnings.extend(status.nodes.iter().filter_map(describe_clock_offset));
+    warnings.extend(status.nodes.iter().filter_map(|node| describe_clock_offset(node)));
     if status.nodes.iter().all(|node| node.clock_offset_ms.is_none()) {
         let note =
             "the clocks were not checked, because the node that responded runs an older release";
         warnings.push(note.to_owned());
     }
     if !after.has_majority() {
-        let (left, all) = after.running_and_total_members();
+        let (left, all) = after.running_and_total_nodes();
         warnings.push(format!(
             "{left} of {all} members are not a majority, so neither the ring nor buckets can be \
              changed, and a node that restarts or is suspended may have no cluster time for requests with a \
@@ -240,7 +246,7 @@ fn non_blocking_warnings(
 
 /// Describes the data that would be lost if these sites failed permanently.
 fn site_loss_warnings(
-    status: &ClusterStatus,
+    status: &ClusterReport,
     ring: &Ring,
     buckets: &[BucketInfo],
     sites: &[String],
@@ -272,7 +278,7 @@ fn site_loss_warnings(
 
 impl SafeToStopArgs {
     /// Returns the names of all nodes that are to stop.
-    fn nodes_to_stop(&self, status: &ClusterStatus, ring: &Ring) -> Result<Vec<String>, Failure> {
+    fn nodes_to_stop(&self, status: &ClusterReport, ring: &Ring) -> Result<Vec<String>, Failure> {
         for name in &self.down {
             if status.departed.iter().any(|node| node.name == *name) {
                 return Err(Failure::usage(format!(
@@ -292,7 +298,7 @@ impl SafeToStopArgs {
                     "there is no site {site:?}; the sites are {known}"
                 )));
             }
-            let names = ring.members_in_site(site).map(|member| member.name.clone());
+            let names = ring.members_in_site(site).map(|member| member.node_name().to_owned());
             down.extend(names.filter(|name| !self.down.contains(name)).collect::<BTreeSet<_>>());
         }
         Ok(down)
@@ -305,6 +311,7 @@ impl SafeToStopArgs {
     ) -> Result<(), Failure> {
         let status = client.admin().status().await?;
         let ring = raw::ring(client).await?.ring;
+        let status = ClusterReport::new(status, Some(&ring));
         let buckets = client.admin().buckets().await?;
         let down = self.nodes_to_stop(&status, &ring)?;
         let after = UsableNodes::new(&ring, &status, &down);
@@ -321,8 +328,9 @@ impl SafeToStopArgs {
         let losses = site_loss_warnings(&status, &ring, &buckets, &self.down_site);
         let warnings =
             [non_blocking_warnings(&status, &after, &buckets, &down), losses.clone()].concat();
+        let gone: BTreeSet<&str> = after.unavailable.iter().map(|shard| node_of(shard)).collect();
         let json = json!({
-            "down": down, "gone": after.unavailable, "ok": reasons.is_empty(), "reasons": reasons,
+            "down": down, "gone": gone, "ok": reasons.is_empty(), "reasons": reasons,
             "remarks": warnings, "ring_changes": after.has_majority(),
             "buckets": left.iter().map(BucketAvailability::to_json).collect::<Vec<_>>(),
         });
@@ -334,7 +342,9 @@ impl SafeToStopArgs {
                 lines.extend(left.iter().map(BucketAvailability::availability_line));
                 lines.extend(warnings.iter().map(|warning| format!("note   {warning}")));
                 if let [name] = &down[..] {
-                    let is_drained = |node: &NodeStatus| node.name == *name && node.draining;
+                    let is_drained = |node: &NodeReport| {
+                        node.name == *name && node.used_shards().all(|shard| shard.status.draining)
+                    };
                     lines.push(if status.nodes.iter().any(is_drained) {
                         format!("next   restart {name}, then quorate cluster wait-converged")
                     } else {
@@ -354,8 +364,8 @@ impl SafeToStopArgs {
 
 #[cfg(test)]
 mod tests {
-    use quorate_ring::{Member, PartitionCount};
-    use quorate_wire::NodeCondition;
+    use quorate_ring::{Member, PartitionCount, ShardCount};
+    use quorate_wire::{ClusterStatus, NodeCondition, NodeStatus};
 
     use super::*;
 
@@ -453,10 +463,36 @@ mod tests {
                 }],
                 ..ClusterStatus::default()
             };
+            let status = ClusterReport::new(status, None);
             let after = UsableNodes::new(&ring, &status, &[stops.to_owned()]);
             let left = BucketAvailability::assess_bucket(bucket(true, 0), "main", &after);
             assert_eq!((left.unreadable, left.unwritable), failing, "{kind}");
         }
+    }
+
+    #[test]
+    fn stopping_a_node_stops_all_its_shards() {
+        let (nodes, shards) = (ring(3).members().to_vec(), ShardCount::new(2).unwrap());
+        let ring = Ring::initial_with_shards(nodes, shards, PartitionCount::new(16).unwrap(), 1, 3)
+            .unwrap();
+        let row = |member: &Member| NodeStatus {
+            name: member.name.clone(),
+            version: (member.name != "n2/1").then(String::new),
+            hints_held: (member.name == "n1/1").into(),
+            ..NodeStatus::default()
+        };
+        let nodes = ring.members().iter().map(row).collect();
+        let status =
+            ClusterReport::new(ClusterStatus { nodes, ..ClusterStatus::default() }, Some(&ring));
+        let reasons = |node: &str| {
+            let down = [node.to_owned()];
+            let after = UsableNodes::new(&ring, &status, &down);
+            let left = BucketAvailability::assess_bucket(bucket(true, 0), "main", &after);
+            reasons_not_to_stop(&status, &[left], &after, &down).join("; ")
+        };
+        assert_eq!(reasons("n2"), "");
+        let shown = reasons("n1");
+        assert!(shown.contains("would fail in 8 partitions; n1 holds 1 hints"), "{shown}");
     }
 
     #[test]
@@ -475,7 +511,8 @@ mod tests {
         };
         let down = ["n1".to_owned()];
         let count = |status: &ClusterStatus| {
-            reasons_not_to_stop(status, &[], &after_stop(&ring, &["n1"], &[]), &down).len()
+            let status = ClusterReport::new(status.clone(), None);
+            reasons_not_to_stop(&status, &[], &after_stop(&ring, &["n1"], &[]), &down).len()
         };
         assert_eq!(count(&status), 0);
         status.nodes[0].hints_held = 1;

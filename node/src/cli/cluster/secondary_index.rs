@@ -7,7 +7,7 @@ use std::{
 
 use futures_util::future::join_all;
 use quorate_client::Client;
-use quorate_wire::{ClusterStatus, ErrorCode, JobProgress, TermKind};
+use quorate_wire::{ErrorCode, JobProgress, TermKind, by_node::ClusterReport};
 use serde::Serialize;
 use serde_json::json;
 
@@ -77,7 +77,7 @@ struct NodeBuildProgress<'a> {
 }
 
 fn running_index_builds<'a>(
-    status: &'a ClusterStatus,
+    status: &'a ClusterReport,
     bucket: &str,
     index: &str,
 ) -> Vec<NodeBuildProgress<'a>> {
@@ -188,7 +188,7 @@ impl IndexCommand {
 
 async fn list(client: &Client, bucket: &str, out: &mut CommandOutput) -> Result<(), Failure> {
     let indexes = client.admin().bucket(bucket).await?.indexes;
-    let status = client.admin().status().await?;
+    let status = ClusterReport::new(client.admin().status().await?, None);
     let counts = indexes
         .iter()
         .map(|index| UnindexedKeyCount::count_unindexed_keys(client, bucket, &index.name));
@@ -231,7 +231,7 @@ async fn wait_for_build(
     let began = Instant::now();
     let mut notes = WaitReasonPrinter::default();
     loop {
-        let status = client.admin().status().await?;
+        let status = ClusterReport::new(client.admin().status().await?, None);
         let builds = running_index_builds(&status, bucket, name);
         // A trial query also verifies that the index exists, and that enough replicas are up.
         let reason = match client.bucket(bucket).find(name).limit(1).page().await {

@@ -11,7 +11,10 @@ use quorate_server::view::{
     health::{ring_change_stall_reasons, ring_change_wait_reason},
     text_formats::{format_duration, format_progress, format_size},
 };
-use quorate_wire::{ClusterStatus, NodeStatus, SiteLag};
+use quorate_wire::{
+    NodeStatus, SiteLag,
+    by_node::{ClusterReport, NodeReport},
+};
 
 use crate::cli::{
     failure::Failure,
@@ -34,6 +37,18 @@ pub(crate) struct StatusArgs {
     /// List every node. Otherwise more than 20 nodes are summarised by zone.
     #[arg(long)]
     all: bool,
+    /// List each shard of every node, instead of their sums.
+    #[arg(long)]
+    shards: bool,
+}
+
+/// How many rows the status has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Detail {
+    /// A row for each node, unless there are too many.
+    Brief,
+    Nodes,
+    Shards,
 }
 
 impl StatusArgs {
@@ -42,6 +57,11 @@ impl StatusArgs {
         client: &Client,
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
+        let detail = match (self.shards, self.all) {
+            (true, _) => Detail::Shards,
+            (false, true) => Detail::Nodes,
+            (false, false) => Detail::Brief,
+        };
         let fetch = async || {
             let admin = client.admin();
             let status = admin.status().await?;
@@ -51,9 +71,11 @@ impl StatusArgs {
             if status.ring_state != Phase::Stable {
                 change = admin.transfers().await.ok();
             }
-            let layout = ring.as_ref().map(|info| &info.ring).zip(buckets.as_deref());
-            let health = ClusterHealth::assess(&status, layout, change.as_ref());
-            let mut lines = status_lines(&status, &health, self.all);
+            let ring = ring.as_ref().map(|info| &info.ring);
+            let report = ClusterReport::new(status, ring);
+            let health =
+                ClusterHealth::assess(&report, ring.zip(buckets.as_deref()), change.as_ref());
+            let mut lines = status_lines(&report, &health, detail);
             if let Some(change) = change
                 && change.state != Phase::Stable
                 && ring_change_stall_reasons(&change).is_empty()
@@ -61,7 +83,7 @@ impl StatusArgs {
                 lines.push(format!("ring change: {}", ring_change_wait_reason(&change)));
             }
             Ok(RenderedOutput {
-                json: view::to_json_value(StatusView::new(&status, &health)),
+                json: view::to_json_value(StatusView::new(&report, &health, self.shards)),
                 lines,
             })
         };
@@ -73,9 +95,10 @@ impl StatusArgs {
     }
 }
 
-fn node_table(nodes: &[NodeStatus]) -> Vec<String> {
+fn node_table(nodes: &[NodeReport], report: &ClusterReport, detail: Detail) -> Vec<String> {
     let columns = [
         Left("NODE"),
+        LeftIfUsed(if detail == Detail::Shards { "SHARD" } else { "SHARDS" }),
         Left("ADDRESS"),
         LeftIfUsed("SITE"),
         Left("ZONE"),
@@ -91,17 +114,18 @@ fn node_table(nodes: &[NodeStatus]) -> Vec<String> {
         Left("ENGINE"),
         Left("RELEASE"),
     ];
-    let rows = nodes.iter().map(|node| {
+    let row = |name: &str, shards: String, node: &NodeStatus, is_used: bool| {
         // Formats a value that only the node itself can report, or "-" if the node has not responded.
         let own = |text: String| {
             if node.has_answered() { text } else { "-".to_owned() }
         };
         [
-            node.name.clone(),
+            name.to_owned(),
+            shards,
             node.address.clone(),
             node.site.clone(),
             node.zone.clone(),
-            node.state.to_string(),
+            if is_used { node.state.to_string() } else { "idle".to_owned() },
             node.weight.to_string(),
             format!("{:.1}%", f64::from(node.owned_millionths) / 10_000.0),
             own(format_size(node.disk_bytes)),
@@ -113,7 +137,26 @@ fn node_table(nodes: &[NodeStatus]) -> Vec<String> {
             own(node.engine_name().to_owned()),
             own(node.version.clone().unwrap_or_default()),
         ]
-    });
+    };
+    let (mut rows, has_shards) = (Vec::new(), report.has_shards());
+    for node in nodes {
+        if detail == Detail::Shards {
+            let shards = node.shards.iter();
+            rows.extend(
+                shards
+                    .map(|it| row(&node.name, it.shard.get().to_string(), &it.status, it.is_used)),
+            );
+            continue;
+        }
+        let shards = match node.running_shards() {
+            _ if !has_shards => String::new(),
+            running if running < report.ring_shards => {
+                format!("{running} of {}", report.ring_shards)
+            }
+            running => running.to_string(),
+        };
+        rows.push(row(&node.name, shards, node, true));
+    }
     format_table(columns, rows)
 }
 
@@ -144,20 +187,21 @@ fn site_lag_table(sites: &[SiteView<'_>]) -> Vec<String> {
 }
 
 /// Returns a row for each zone, and for each node that needs attention.
-fn summary_tables(nodes: &[NodeStatus]) -> Vec<String> {
+fn summary_tables(report: &ClusterReport) -> Vec<String> {
+    let nodes = &report.nodes;
     let mut lines = summary::zone_table(nodes);
     let unusual = summary::nodes_needing_attention(nodes);
     if !unusual.is_empty() {
-        lines.extend(node_table(&unusual));
+        lines.extend(node_table(&unusual, report, Detail::Brief));
     }
     let hidden = nodes.len() - unusual.len();
     lines.push(format!("{hidden} nodes are not listed; --all shows them"));
     lines
 }
 
-fn status_lines(status: &ClusterStatus, health: &ClusterHealth, lists_all: bool) -> Vec<String> {
-    let nodes = &status.nodes;
-    let is_summary = !lists_all && nodes.len() > summary::NODE_ROWS_MAX;
+fn status_lines(report: &ClusterReport, health: &ClusterHealth, detail: Detail) -> Vec<String> {
+    let (status, nodes) = (&report.by_shard, &report.nodes);
+    let is_summary = detail == Detail::Brief && nodes.len() > summary::NODE_ROWS_MAX;
     let shorten = |lines: Vec<(&str, String)>| {
         if is_summary {
             summary::merge_similar_lines(lines)
@@ -166,20 +210,28 @@ fn status_lines(status: &ClusterStatus, health: &ClusterHealth, lists_all: bool)
         }
     };
     let up = nodes.iter().filter(|node| node.state.is_alive()).count();
+    let shards = match report.ring_shards {
+        1 => String::new(),
+        count => format!(", {count} shards per node"),
+    };
     let mut lines = vec![format!(
-        "cluster {}   ring {} {}   {up} of {} up{}",
+        "cluster {}   ring {} {}{shards}   {up} of {} up{}",
         status.cluster_name,
         status.epoch,
         status.ring_state,
         nodes.len(),
-        status.observer().map(|name| format!(", as seen by {name}")).unwrap_or_default()
+        report.observer().map(|name| format!(", as seen by {name}")).unwrap_or_default()
     )];
-    lines.extend(if is_summary { summary_tables(nodes) } else { node_table(nodes) });
+    lines.extend(if is_summary {
+        summary_tables(report)
+    } else {
+        node_table(nodes, report, detail)
+    });
     let sites = SiteView::from_nodes(nodes);
     lines.extend(site_lag_table(&sites));
     let jobs = nodes
         .iter()
-        .chain(&status.departed)
+        .chain(&report.departed)
         .flat_map(|node| background_job_lines(node).map(|line| (node.name.as_str(), line)));
     lines.extend(shorten(jobs.collect()));
     let conditions = health
@@ -204,7 +256,7 @@ fn background_job_lines(node: &NodeStatus) -> impl Iterator<Item = String> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_wire::{ConditionKind, NodeCondition};
+    use quorate_wire::{ClusterStatus, ConditionKind, NodeCondition};
 
     use quorate_ring::{Member, PartitionCount, Ring};
     use quorate_wire::{GcBlocker, NodeState};
@@ -215,8 +267,37 @@ mod tests {
         let member = |at| Member::new(&format!("n{at}"), "127.0.0.1:1", "z", 1).unwrap();
         let members = (1..=status.nodes.len()).map(member).collect();
         let ring = Ring::initial(members, PartitionCount::new(128).unwrap(), 1, 3).unwrap();
-        let health = ClusterHealth::assess(status, Some((&ring, &[])), None);
-        status_lines(status, &health, lists_all)
+        let report = ClusterReport::new(status.clone(), Some(&ring));
+        let health = ClusterHealth::assess(&report, Some((&ring, &[])), None);
+        status_lines(&report, &health, if lists_all { Detail::Nodes } else { Detail::Brief })
+    }
+
+    #[test]
+    fn node_has_one_row_unless_its_shards_are_listed() {
+        let row = |name: &str| {
+            let is_idle = name == "n1/2";
+            NodeStatus {
+                name: name.to_owned(),
+                version: (!is_idle && name != "n2/1").then(String::new),
+                owned_millionths: if is_idle { 0 } else { 250_000 },
+                applicant: is_idle,
+                ..NodeStatus::default()
+            }
+        };
+        let nodes = ["n1", "n1/1", "n1/2", "n2", "n2/1"].map(row).to_vec();
+        let report = ClusterReport::new(ClusterStatus { nodes, ..ClusterStatus::default() }, None);
+        let health = ClusterHealth { conditions: Vec::new(), unavailable: None };
+        let starts = |detail| -> Vec<String> {
+            let lines = status_lines(&report, &health, detail);
+            assert!(lines[0].ends_with("2 shards per node   2 of 2 up"), "{lines:?}");
+            let cells = lines[2..].iter().map(|line| line.split_once('%').unwrap().0);
+            cells.map(|cells| cells.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
+        };
+        assert_eq!(starts(Detail::Brief), ["n1 3 up 0 50.0", "n2 1 of 2 up 0 50.0"]);
+        assert_eq!(
+            starts(Detail::Shards)[1..4],
+            ["n1 1 up 0 25.0", "n1 2 idle 0 0.0", "n2 0 up 0 25.0"]
+        );
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! The load of the cluster as JSON.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_ring::NodeId;
+use quorate_ring::MachineId;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -24,7 +24,7 @@ pub(crate) struct LoadView {
     until: u64,
     /// The seconds for which the responding node has a report, oldest first.
     seconds: Vec<SecondView>,
-    /// Each member's requests per second, over the last 10 seconds. Null if it has not reported in that time.
+    /// Each node's requests per second, over the last 10 seconds. Null if it has not reported in that time.
     nodes: BTreeMap<String, Option<f64>>,
 }
 
@@ -70,18 +70,18 @@ impl LatencyView {
 }
 
 impl LoadView {
-    /// Creates the view of `history` as of `now`, in Unix seconds.
+    /// Creates the view of `history` as of `now`, in Unix seconds. The reports of shards are summed by node.
     pub(crate) fn new(
         history: &BTreeMap<u64, OneSecondLoad>,
         now: u64,
-        members: Vec<(NodeId, String)>,
+        nodes: Vec<(MachineId, String)>,
     ) -> Self {
         let until = now.saturating_sub(REPORT_DELAY_SECONDS);
         let last = |count: u64, end: u64| history.range(end.saturating_sub(count - 1)..=end);
         let window = |end| last(AVERAGING_WINDOW_SECONDS, end).map(|(_, sum)| sum);
         let seconds = last(HISTORY_SECONDS, until).map(|(at, sum)| SecondView {
             at: *at,
-            reported: sum.nodes.len(),
+            reported: sum.nodes.keys().map(|id| id.machine()).collect::<BTreeSet<_>>().len(),
             reads: sum.reads,
             writes: sum.writes,
             others: sum.other_requests,
@@ -96,14 +96,36 @@ impl LoadView {
         });
         #[expect(clippy::cast_precision_loss, reason = "the counts are small")]
         let rate = |node| {
-            let counts: Vec<u64> =
-                window(until).filter_map(|sum| sum.nodes.get(&node).copied()).collect();
+            let requests = |second: &OneSecondLoad| {
+                let shards = second.nodes.iter().filter(|(id, _)| id.machine() == node);
+                shards.map(|(_, count)| *count).reduce(|sum, count| sum + count)
+            };
+            let counts: Vec<u64> = window(until).filter_map(requests).collect();
             (!counts.is_empty()).then(|| counts.iter().sum::<u64>() as f64 / counts.len() as f64)
         };
         Self {
             until,
             seconds: seconds.collect(),
-            nodes: members.into_iter().map(|(id, name)| (name, rate(id))).collect(),
+            nodes: nodes.into_iter().map(|(id, name)| (name, rate(id))).collect(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_ring::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn load_of_shards_is_summed_by_node() {
+        let nodes = [("n1", 3), ("n1/1", 4), ("n2/1", 5)];
+        let nodes = nodes.map(|(name, requests)| (NodeId::from_name(name), requests)).into();
+        let history = [(100, OneSecondLoad { nodes, ..OneSecondLoad::default() })].into();
+        let names =
+            ["n1", "n2", "n3"].map(|name| (NodeId::from_name(name).machine(), name.to_owned()));
+        let view = LoadView::new(&history, 102, names.into());
+        assert_eq!(view.seconds[0].reported, 2);
+        assert!(view.nodes.into_values().eq([Some(7.0), Some(5.0), None]));
     }
 }

@@ -13,12 +13,14 @@ const BUSIEST_MAX = 8;
 export const formatRate = (number) =>
   `${number > 0 && number < 10 && number % 1 ? number.toFixed(1) : count(Math.round(number))}/s`;
 
-/** Parses metrics into a map from name and labels to value. */
+/** Parses metrics into a map from name and labels to value. The series of a node's shards are summed. */
 export function parseMetrics(text) {
   const samples = new Map();
   for (const line of text.split("\n")) {
     const cut = line.lastIndexOf(" ");
-    if (line && !line.startsWith("#")) samples.set(line.slice(0, cut), Number(line.slice(cut + 1)));
+    if (!line || line.startsWith("#")) continue;
+    const series = line.slice(0, cut).replace(/\{shard="\d+"\}|,shard="\d+"|(?<=\{)shard="\d+",/, "");
+    samples.set(series, (samples.get(series) ?? 0) + Number(line.slice(cut + 1)));
   }
   return samples;
 }

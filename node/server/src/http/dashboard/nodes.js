@@ -33,7 +33,7 @@ export function drawNodes(view, ring) {
     ]),
     () => nodes.map((node) => card(node, view, ring)),
   );
-  nodes.forEach((node, at) => update(list.children[at], node));
+  nodes.forEach((node, at) => update(list.children[at], node, view.status.cluster));
 }
 
 /** A line for each site, if there are several: its nodes, and how far it may be behind the others. */
@@ -103,7 +103,8 @@ function card(node, view, ring) {
   return item;
 }
 
-function update(item, node) {
+function update(item, node, { shards }) {
+  const running = node.shards_running;
   item.classList.toggle("down", node.state === "down");
   item.classList.toggle("suspect", node.state === "suspect");
   render(item.querySelector(".is"), node.state, () => pill(node.state));
@@ -116,6 +117,8 @@ function update(item, node) {
   );
   const tags = [
     ...node.conditions.map(({ kind, critical }) => [true, spaced(kind), critical ? "bad" : "warn"]),
+    [running && running < shards, `${running} of ${shards} shards respond`, "bad"],
+    [running > shards, `runs ${running} shards`, "info"],
     [node.hints_held, `holds ${plural(node.hints_held, "hint")}`, "warn"],
     [node.hints_owed, `${plural(node.hints_owed, "hint")} pending`, "warn"],
     [node.behind_keys, `${plural(node.behind_keys, "key")} behind`, "warn"],
@@ -176,6 +179,7 @@ export function drawSummary(view) {
     $("facts"),
     [
       `ring ${cluster.epoch} ${cluster.ring_state}`,
+      ...(1 < cluster.shards ? [`${cluster.shards} shards per node`] : []),
       cluster.hints ? plural(cluster.hints, "hint") : "no hints",
       cluster.corrupt ? `${count(cluster.corrupt)} corrupt` : "no corruption",
       ...(unknown ? [`unknown for ${plural(unknown, "node")}`] : []),

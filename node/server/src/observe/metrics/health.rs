@@ -10,7 +10,7 @@ use prometheus_client::{
     },
     registry::{Registry, Unit},
 };
-use quorate_wire::ClusterStatus;
+use quorate_wire::by_node::ClusterReport;
 
 use super::text_format::encode_registry;
 use crate::view::cluster_health::ClusterHealth;
@@ -31,13 +31,13 @@ fn escaped_labels<const N: usize>(labels: [(&'static str, &str); N]) -> Labels<N
 /// see a condition disappear for a moment.
 pub(crate) fn health_metrics_text(
     name: &str,
-    status: &ClusterStatus,
+    report: &ClusterReport,
     health: &ClusterHealth,
 ) -> String {
     let mut registry = Registry::with_prefix("quorate");
     let names = escaped_labels([
-        ("cluster_name", &status.cluster_name),
-        ("cluster_id", &status.cluster_id),
+        ("cluster_name", &report.by_shard.cluster_name),
+        ("cluster_id", &report.by_shard.cluster_id),
         ("node", name),
     ]);
     registry.register("cluster", "The node and its cluster", Info::new(names));
@@ -69,7 +69,7 @@ pub(crate) fn health_metrics_text(
         "Fraction of a bucket's keys for which an operation lacks a quorum",
         unavailable,
     );
-    let own = status.nodes.iter().find(|node| node.name == name);
+    let own = report.nodes.iter().find(|node| node.name == name);
     if let Some(offset_ms) = own.and_then(|node| node.clock_offset_ms) {
         #[expect(clippy::cast_precision_loss, reason = "Unix milliseconds fit in f64")]
         let seconds = ConstGauge::new(offset_ms as f64 / 1e3);

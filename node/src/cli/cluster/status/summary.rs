@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use quorate_server::view::text_formats::format_size;
-use quorate_wire::{NodeState, NodeStatus};
+use quorate_wire::{NodeState, by_node::NodeReport};
 
 use crate::cli::terminal::table::{
     Column::{Left, LeftIfUsed, Right},
@@ -17,7 +17,7 @@ pub(super) const NODE_ROWS_MAX: usize = 20;
 const NODE_NAMES_PER_LINE_MAX: usize = 12;
 
 /// Returns a table with the totals of each zone.
-pub(super) fn zone_table(nodes: &[NodeStatus]) -> Vec<String> {
+pub(super) fn zone_table(nodes: &[NodeReport]) -> Vec<String> {
     let mut zones = BTreeMap::<_, Vec<_>>::new();
     for node in nodes {
         zones.entry((&node.site, &node.zone)).or_default().push(node);
@@ -40,7 +40,7 @@ pub(super) fn zone_table(nodes: &[NodeStatus]) -> Vec<String> {
         zones.sort_by_key(|(_, nodes)| nodes.iter().all(|node| node.state.is_alive()));
     }
     let rows = zones.iter().take(NODE_ROWS_MAX).map(|((site, zone), nodes)| {
-        let sum = |figure: fn(&NodeStatus) -> u64| nodes.iter().copied().map(figure).sum::<u64>();
+        let sum = |figure: fn(&NodeReport) -> u64| nodes.iter().copied().map(figure).sum::<u64>();
         let up = sum(|node| node.state.is_alive().into());
         let responded = nodes.iter().filter(|node| node.has_answered());
         let fullest = responded.max_by_key(|node| node.disk_bytes);
@@ -71,8 +71,8 @@ pub(super) fn zone_table(nodes: &[NodeStatus]) -> Vec<String> {
 }
 
 /// Returns the nodes that need a row of their own, at most [`NODE_ROWS_MAX`]. Those that are down come first.
-pub(super) fn nodes_needing_attention(nodes: &[NodeStatus]) -> Vec<NodeStatus> {
-    let is_unusual = |node: &&NodeStatus| {
+pub(super) fn nodes_needing_attention(nodes: &[NodeReport]) -> Vec<NodeReport> {
+    let is_unusual = |node: &&NodeReport| {
         node.state != NodeState::Up
             || !node.has_answered()
             || node.rebuilding
