@@ -20,10 +20,9 @@ fn puts_by_shard(http: &HttpClient) -> [f64; 2] {
     })
 }
 
-/// Returns the shard that holds a key, judging by the names of its replicas.
+/// Returns the shard that holds a key: the second has the upper half of the 256 partitions.
 fn owning_shard(dev: &DevCluster, bucket: &str, key: &str) -> usize {
-    let replicas = dev.ok(&["explain", bucket, key]).json["replicas"].to_string();
-    usize::from(replicas.contains("n1/1"))
+    usize::from(dev.ok(&["explain", bucket, key]).json["partition"].as_u64().unwrap() >= 128)
 }
 
 /// Asserts that `write` makes only the shard that owns the key serve a put.
@@ -98,6 +97,16 @@ async fn client_of_older_release_is_told_to_upgrade(dev: &DevCluster) {
     assert!(error.contains("upgrade"), "{error}");
 }
 
+fn status_shows_each_node_once(dev: &DevCluster) {
+    let nodes = wait_until("all shards respond", || {
+        let nodes = dev.ok(&words("status --shards")).json["nodes"].as_array().unwrap().clone();
+        nodes.iter().all(|node| node["shards_running"] == 2).then_some(nodes)
+    });
+    assert_eq!(nodes.len(), 3);
+    let names = [&nodes[1]["name"], &nodes[1]["shards"][1]["name"]];
+    assert_eq!(names, ["n2", "n2/1"]);
+}
+
 fn lone_node_has_no_quorum_of_two(dev: &DevCluster) {
     dev.node("kill", 3);
     for number in 0..4 {
@@ -148,6 +157,7 @@ fn bad_settings_stop_the_start(dev: &DevCluster) {
 #[tokio::test]
 async fn node_with_shards_acts_as_one_node() {
     let dev = DevCluster::with_shards(2);
+    status_shows_each_node_once(&dev);
     requests_go_to_the_shard_that_owns_the_key(&dev);
     redis_clients_of_different_shards_share_one_node(&dev);
     client_of_older_release_is_told_to_upgrade(&dev).await;

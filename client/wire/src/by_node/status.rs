@@ -15,8 +15,12 @@ use std::{
 
 use quorate_ring::{Ring, Shard};
 
-use super::{merge_progress, merge_rows, node_of, rename_to_node};
-use crate::{ClusterStatus, ConditionKind, JobProgress, NodeState, NodeStatus};
+use super::merge::{merge_progress, merge_rows, node_of, rename_to_node};
+use crate::{
+    health::ConditionKind,
+    job_progress::JobProgress,
+    response::{ClusterStatus, NodeState, NodeStatus},
+};
 
 /// What is known about one shard of a node.
 #[derive(Clone, Debug)]
@@ -70,8 +74,8 @@ impl NodeReport {
         self.shards.iter().filter(|shard| running(&shard.status)).count()
     }
 
-    /// Refers to the `used` shards by the names of their nodes. Any other shard keeps its name, because what is
-    /// said about it does not apply to its node.
+    /// Refers to the `used` shards by the names of their nodes. Any other shard keeps its name, because what
+    /// is said about it does not apply to its node.
     fn name_peers_by_node(&mut self, used: &BTreeSet<String>) {
         let total = &mut self.total;
         let peers = (total.hints_for.iter_mut().map(|(peer, _)| peer))

@@ -14,7 +14,9 @@ use quorate_server::view::{
     ring::{PlanView, TransfersView, ppm_to_fraction},
     text_formats::{format_progress, format_size},
 };
-use quorate_wire::{Limit, RingPlan, RingRequest, RingStatus, StagedChange, TransferRow};
+use quorate_wire::{
+    Limit, RingPlan, RingRequest, RingStatus, StagedChange, TransferRow, by_node::ClusterReport,
+};
 use serde_json::{Value, json};
 
 use crate::cli::{
@@ -490,7 +492,7 @@ pub(crate) async fn wait_until_stable(
             if out.format() == OutputFormat::Table
                 && let Ok(cluster) = client.admin().status().await
             {
-                let running = cluster.departed.iter();
+                let running = ClusterReport::new(cluster, None).departed.into_iter();
                 lines.extend(running.map(|node| format!("{} can be stopped now", node.name)));
             }
             return out.print(TransfersView::new(&status), || lines);

@@ -35,7 +35,7 @@ fn stop(status: &mut ClusterStatus, name: &str) {
 }
 
 /// Returns each node's name, state and number of running shards.
-fn outline(nodes: &[NodeReport]) -> Vec<String> {
+fn summary(nodes: &[NodeReport]) -> Vec<String> {
     let line =
         |node: &NodeReport| format!("{} {} {}", node.name, node.state, node.running_shards());
     nodes.iter().map(line).collect()
@@ -78,7 +78,7 @@ fn node_has_the_sums_and_the_problems_of_its_shards() {
 
     let report = ClusterReport::new(status, None);
     assert_eq!((report.ring_shards, report.observer()), (2, Some("n1")));
-    assert_eq!(outline(&report.nodes), ["n1 up 2", "n2 up 2", "n3 up 2"]);
+    assert_eq!(summary(&report.nodes), ["n1 up 2", "n2 up 2", "n3 up 2"]);
     let node = &report.nodes[0];
     assert_eq!((node.disk_bytes, node.owned_millionths), (300, 2_000));
     assert_eq!(node.hints_for, [("n2".to_owned(), 3)]);
@@ -98,7 +98,7 @@ fn node_has_the_worst_state_of_its_shards() {
     stop(&mut status, "n2/1");
     row(&mut status, "n2/1").state = NodeState::Suspect;
     let report = ClusterReport::new(status, Some(&ring));
-    assert_eq!(outline(&report.nodes), ["n1 down 1", "n2 down 0", "n3 up 2"]);
+    assert_eq!(summary(&report.nodes), ["n1 down 1", "n2 down 0", "n3 up 2"]);
     assert!(!report.nodes[0].has_answered());
 }
 
@@ -124,8 +124,8 @@ fn shards_outside_the_ring_are_no_nodes() {
 
     let report = ClusterReport::new(status, Some(&ring));
     let expected = ["n1 up 4", "n2 up 2", "n3 up 4", "n4 up 2", "n5 joining 4"];
-    assert_eq!(outline(&report.nodes), expected);
+    assert_eq!(summary(&report.nodes), expected);
     assert_eq!((report.nodes[2].hints_held, report.nodes[2].conditions.len()), (7, 0));
-    assert_eq!(outline(&report.departed), ["n6 leaving 3"]);
+    assert_eq!(summary(&report.departed), ["n6 leaving 3"]);
     assert_eq!(report.departed[0].conditions.len(), 1);
 }

@@ -166,7 +166,7 @@ fn clocks_are_reported_before_and_after_cluster_time_is_lost() {
 #[test]
 fn whole_nodes_that_are_down_are_reported_as_without_shards() {
     for (nodes, up) in [(3, 3), (3, 2), (3, 1), (4, 3), (4, 2), (5, 3)] {
-        let outline = |health: ClusterHealth| -> Vec<_> {
+        let summary = |health: ClusterHealth| -> Vec<_> {
             let failing = health.unavailable.unwrap().into_iter();
             let failing =
                 failing.map(|failure| format!("{} {}", failure.bucket, failure.operation));
@@ -176,7 +176,7 @@ fn whole_nodes_that_are_down_are_reported_as_without_shards() {
             conditions.map(|condition| condition.message).chain(failing).collect()
         };
         let sharded = assess_shards(nodes, up, |_| {});
-        assert_eq!(outline(sharded), outline(assess(nodes, up)), "{up} of {nodes}");
+        assert_eq!(summary(sharded), summary(assess(nodes, up)), "{up} of {nodes}");
     }
 }
 
