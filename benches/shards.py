@@ -160,16 +160,19 @@ class Side:
         for bucket, mode in [("quic", "siblings"), ("http", "siblings"), ("redis", "strong")]:
             self.cluster.retry(f"bucket create {bucket} --mode {mode}", tolerated=[CONFLICT])
         self.cluster.converge()
+        # Create the records now, because the first write to a strong key is never forwarded.
+        for protocol in ("quic", "http", "redis"):
+            command = self.command(protocol, "get", "--duration 100ms")
+            subprocess.run(command, env=self.cluster.environment(), check=True, capture_output=True)
 
-    def command(self, protocol, workload):
+    def command(self, protocol, workload, timing):
         cluster, target = self.cluster, "quorate"
         if protocol != "quic":
             port = cluster.http_port if protocol == "http" else cluster.redis_port
             target = f"{protocol}://:{cluster.token}@" + ",".join(f"127.0.0.1:{port(node)}" for node in NODES)
         line = (
             f"run --target {target} --bucket {protocol} --workload {workload} --records {RECORDS} --key-dist uniform "
-            f"--clients {CLIENTS_PER_SHARD * self.shards * len(NODES)} "
-            f"--warm-up {WARM_UP_SECONDS}s --duration {self.options.seconds}s"
+            f"--clients {CLIENTS_PER_SHARD * self.shards * len(NODES)} {timing}"
         )
         return [self.options.bench, *line.split()]
 
@@ -186,15 +189,15 @@ class Side:
         return time.time(), sum(node.cpu_seconds() for node in self.nodes), periods
 
     def measure(self, protocol, workload):
-        results, samples = self.cluster.work / "results.json", []
-        command = [*self.command(protocol, workload), "--json", results]
+        results, samples, before = self.cluster.work / "results.json", [], self.requests()
+        timing = f"--warm-up {WARM_UP_SECONDS}s --duration {self.options.seconds}s"
+        command = [*self.command(protocol, workload, timing), "--json", results]
         pipes = {"stdout": subprocess.DEVNULL, "stderr": subprocess.PIPE, "text": True}
         load = subprocess.Popen(command, env=self.cluster.environment(), **pipes)
-        # The load generator first reads or writes all records, which would take long under the caps.
+        # The load generator first reads all records, which would be slow under the caps.
         output = ""
         while "errors:" not in output and (line := load.stderr.readline()):
             output += line
-        before = self.requests()
         for node in self.nodes:
             node.set_caps(True)
         while load.poll() is None:
@@ -207,13 +210,16 @@ class Side:
             sys.exit(f"the load generator has failed:\n{output}")
         requests, forwarded = (now - earlier for now, earlier in zip(self.requests(), before))
         run = json.loads(results.read_text())
-        first, *_, last = (it for it in samples if 0 <= it[0] - run["measured_from_unix"] <= run["seconds"])
+        measured = [it for it in samples if 0 <= it[0] - run["measured_from_unix"] <= run["seconds"]]
+        if len(measured) < 2 or measured[0] is samples[0]:
+            sys.exit("the machine is too busy to cap and sample the nodes in time; stop its other programs")
+        first, *_, last = measured
         cores = (last[1] - first[1]) / (last[0] - first[0])
         return Round(
             rate=run["ops_per_second"],
             cpu_us=1e6 * cores / run["ops_per_second"] if run["ops"] else math.inf,
             failed=sum(run["errors"].values()),
-            forwarded=100 * forwarded / requests,
+            forwarded=100 * forwarded / (requests - RECORDS),
             cap_used=100 * cores / sum(node.whole.cores for node in self.nodes),
             throttled=100 * statistics.mean(map(throttled_share, first[2], last[2])),
             generator_busy=100 * run["generator_busy"],
