@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_wire::{
-    BucketChange, BucketOptions, GetRequest, IndexInfo, KeysRequest, Mode, Request, Response,
-    TermKind, UpdateKind, WriteGuard, WriteRequest,
+    BucketChange, BucketOptions, ErrorCode, GetRequest, IndexInfo, KeysRequest, Mode, Request,
+    Response, TermKind, UpdateKind, WriteGuard, WriteRequest,
     bulk_load::{BulkLoad, BulkLoadChange},
 };
 
@@ -44,6 +44,10 @@ pub(crate) struct BulkLoadClients {
     acked_writes: BTreeSet<(String, Bytes)>,
     /// The earliest time of the loader's next bucket change.
     next_change: u64,
+    /// True once puts without a context have filled the clients' key with siblings. After the faults, the key
+    /// is then read, and the next put replaces the siblings with that read's context.
+    is_clients_key_full: bool,
+    clients_key_context: Option<Bytes>,
     pub(crate) oracle: BulkLoadOracle,
 }
 
@@ -65,6 +69,8 @@ impl BulkLoadClients {
             last_swap_ticket: None,
             acked_writes: BTreeSet::new(),
             next_change: 0,
+            is_clients_key_full: false,
+            clients_key_context: None,
             oracle: BulkLoadOracle::default(),
         }
     }
@@ -75,6 +81,12 @@ impl BulkLoadClients {
             self.acked_writes.insert((write.bucket.clone(), write.key.clone()));
         } else if let Response::Bucket(info) = response {
             self.bulk_load = info.open_load().cloned();
+        } else if let Response::Error(error) = response {
+            self.is_clients_key_full |= error.code == ErrorCode::TooManySiblings;
+        } else if let (Request::Get(get), Response::Got(got)) = (request, response)
+            && get.key == CLIENTS_KEY
+        {
+            self.clients_key_context.clone_from(&got.context);
         }
     }
 
@@ -178,7 +190,8 @@ impl World {
                 return Err(violation);
             }
             let put = self.bulk_load_put(BUCKET.to_owned(), CLIENTS_KEY);
-            for request in KEYS.map(get).into_iter().chain([put]) {
+            let reread = self.bulk_loads.is_clients_key_full.then(|| get(CLIENTS_KEY));
+            for request in KEYS.map(get).into_iter().chain([put]).chain(reread) {
                 self.send_bulk_request(request);
                 self.run_until(self.now + SECOND / 2);
             }
@@ -198,6 +211,7 @@ impl World {
             } else {
                 UpdateKind::Set
             },
+            context: self.bulk_loads.clients_key_context.take(),
             bucket,
             key: key.into(),
             timeout_ms: TIMEOUT_MS,
@@ -218,5 +232,30 @@ impl World {
         let client = self.options.workload.clients;
         let attempt = self.workload.attempt(client, target, 3 * SECOND, call, request);
         self.send_request(attempt);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_cluster::TestCluster;
+
+    #[test]
+    fn final_write_replaces_the_siblings_that_fill_its_key() {
+        let mut options = Options::fault_free(1);
+        options.limits.siblings_bytes_max = 10;
+        let mut cluster = TestCluster::with_options(options);
+        let options = BucketOptions { siblings_max: Some(1_000), ..BucketOptions::default() };
+        let create = BucketChange::Create(options).for_bucket(BUCKET).with_timeout(TIMEOUT_MS);
+        cluster.request(0, create, TIMEOUT_MS);
+        let world = &mut cluster.world;
+        for _ in 0..10 {
+            let put = world.bulk_load_put(BUCKET.to_owned(), CLIENTS_KEY);
+            world.send_bulk_request(put);
+            world.run_until(world.now + INTERVAL);
+        }
+        assert!(world.bulk_loads.is_clients_key_full);
+        world.abandon_bulk_load().unwrap();
+        assert!(world.violation.is_none(), "{:?}", world.violation);
     }
 }

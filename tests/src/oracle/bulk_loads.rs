@@ -194,6 +194,8 @@ impl World {
         let are_wrong = !self.faults_on && self.lacks_correct_clocks();
         let oracle = &mut self.bulk_loads.oracle;
         let is_valid = match (request, response) {
+            // This key is read only for its context. Its values name no generation.
+            (Request::Get(get), Response::Got(_)) if get.key == CLIENTS_KEY => true,
             (_, Response::Got(got)) => {
                 oracle.has_read = true;
                 match got.siblings.first().and_then(|sibling| sibling.value.as_ref()) {
