@@ -89,6 +89,7 @@ pub struct ConfigVoter {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SiteRemovalHistory {
     /// How many data directories no longer serve reads, because they were lost or their node was removed.
+    /// Siblings that retire together count once, because no key has a replica on two of them.
     pub retired_directories: u64,
     /// The last epoch in which the site was removed from a placement; zero if it never was.
     pub vacated_epoch: RingEpoch,
@@ -343,12 +344,13 @@ impl ClusterConfig {
                 (_, None | Some(NodeUuid::NONE)) => true,
                 (before, Some(after)) => before != after && before != NodeUuid::ANY,
             };
-        let retired: Vec<_> = self
+        let mut retired: Vec<_> = self
             .voters
             .iter()
             .filter(is_retired)
             .filter_map(|voter| self.member(voter.node))
             .collect();
+        retired.dedup_by_key(|member| member.id.machine());
         for member in retired {
             next.history.entry(member.site.clone()).or_default().retired_directories += 1;
         }

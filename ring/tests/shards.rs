@@ -206,6 +206,18 @@ fn no_change_applies_to_a_part_of_a_node() {
     assert_eq!(removal.warnings.iter().filter(|text| text.contains("is lost")).count(), 1);
 }
 
+/// The consumers of feeds must resync once as many directories have retired as a majority read may rest on.
+#[test]
+fn leaving_node_retires_one_directory_of_each_key() {
+    let config = initial(5, 4);
+    let after = |changes: &[Change]| {
+        complete(&begin(&config, plan(&config, changes).unwrap())).retired_data_dir_count(None)
+    };
+    assert_eq!(after(&[Change::Leave("n1".to_owned())]), 1);
+    assert_eq!(after(&[Change::Leave("n1".to_owned()), Change::Remove("n2".to_owned())]), 2);
+    assert_eq!(after(&[Change::Shards(shards(2))]), 5);
+}
+
 #[test]
 fn sole_node_has_one_shard() {
     assert_eq!(initial(1, 4), initial(1, 1));

@@ -1,5 +1,8 @@
 //! Nodes with several shards: quorums, witnesses, clocks and ring changes count whole nodes.
 
+use std::time::Duration;
+
+use quorate_core::node::{META_MEMBERS_KEY, StateView};
 use quorate_model::storage::{Command, IoId, Table, stale_record_quarantine};
 use quorate_ring::{Phase, ShardCount, Token};
 use quorate_runtime::effect::observability_event::Event;
@@ -167,7 +170,7 @@ fn maintain(cluster: &mut TestCluster, request: MaintenanceRequest) -> Maintenan
 #[test]
 fn plan_for_more_shards_moves_data_within_nodes() {
     let mut options = options(3).with_shards(2, 1);
-    options.limits.tombstone_age = std::time::Duration::from_hours(24);
+    options.limits.tombstone_age = Duration::from_hours(24);
     let mut cluster = TestCluster::with_options(options);
     for key in 0..16 {
         cluster.put(0, key, None);
@@ -296,6 +299,93 @@ fn quarantine_of_a_node_spans_its_shards() {
     let discard = MaintenanceRequest::Discard { node: "n1".to_owned(), ids: quarantined };
     assert_eq!(maintain(&mut cluster, discard), MaintenanceReply::Discard(2));
     assert!(list(&mut cluster).is_empty());
+}
+
+/// Returns three nodes with two shards, of which the ring has one. The others ask to join, as in the server.
+fn cluster_with_idle_shards(upgrades: bool) -> TestCluster {
+    let mut options = Options { upgrades, ..options(3) }.with_shards(2, 1);
+    options.shards.asks_to_join = true;
+    options.limits.tombstone_age = Duration::ZERO;
+    options.anti_entropy.interval = Duration::from_secs(1);
+    TestCluster::with_options(options)
+}
+
+fn view(cluster: &TestCluster, process: usize) -> StateView<'_> {
+    cluster.world.processes[process].machine.as_ref().expect("it runs").state_view()
+}
+
+fn change_weight(cluster: &mut TestCluster) {
+    cluster.stage(0, &[(NodeChange::Weight, 0)]);
+    commit_staged(cluster, 0);
+    cluster.wait_until_settled();
+}
+
+/// Checks that tombstones are purged, and that the retry watermark advances.
+fn assert_background_work_proceeds(cluster: &mut TestCluster) {
+    let key = upper_key(cluster);
+    let seen = cluster.put(0, key, None).1.context();
+    cluster.delete(0, key, seen);
+    cluster.wait(30_000);
+    for node in 0..3 {
+        assert!(cluster.world.record(node, key).is_none(), "n{} keeps a tombstone", node + 1);
+        let lag = view(cluster, node).retry_watermark().lag;
+        assert!(lag.as_secs() < 15, "{lag:?}");
+    }
+}
+
+#[test]
+fn further_shards_are_unknown_until_upgrade_is_finalized() {
+    let mut cluster = cluster_with_idle_shards(true);
+    for process in &cluster.world.processes {
+        let members = process.disk.synced(Table::Meta, META_MEMBERS_KEY).unwrap_or_default();
+        assert!(!members.contains(&b'/'), "{} has stored {members:?}", process.name);
+    }
+
+    cluster.world.upgrade.old_nodes.clear();
+    cluster.request(0, MaintenanceRequest::Finalize.with_timeout(1_000), 1_000);
+    cluster.wait(3_000);
+    stage_shards(&mut cluster, 0, 2).expect("all shards have asked to join");
+    cluster.wait(3_000);
+    commit_staged(&mut cluster, 0);
+    cluster.wait_until_settled();
+    assert_eq!(cluster.config().ring.shards().get(), 2);
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn idle_and_stopped_shards_hold_nothing_back() {
+    let mut cluster = cluster_with_idle_shards(false);
+    assert!(view(&cluster, 0).awaits_join_approval(cluster.world.processes[3].id));
+    assert_background_work_proceeds(&mut cluster);
+    stage_shards(&mut cluster, 0, 2).expect("all shards have asked to join");
+    cluster.wait(3_000);
+    commit_staged(&mut cluster, 0);
+    cluster.wait_until_settled();
+    change_shards(&mut cluster, 1);
+    cluster.wait(3_000);
+    // The nodes restart one after the other. Starting a node starts all its shards.
+    for node in 0..3 {
+        cluster.world.crash(node, None);
+        cluster.world.start(node);
+        cluster.wait(3_000);
+        cluster.world.stop_shard(3 + node);
+    }
+    assert_background_work_proceeds(&mut cluster);
+    let message = rejection(stage_shards(&mut cluster, 0, 2));
+    assert!(message.contains("runs fewer than 2 shards"), "{message}");
+
+    // After another change, the stopped shards are in neither the current nor the previous ring.
+    change_weight(&mut cluster);
+    assert_background_work_proceeds(&mut cluster);
+    let message = rejection(stage_shards(&mut cluster, 0, 2));
+    assert!(message.contains("runs fewer than 2 shards"), "{message}");
+
+    // Finalizing an upgrade waits for a stopped member outside the ring unless that has left it.
+    (0..3).for_each(|node| cluster.world.start(node));
+    cluster.wait(10_000);
+    assert!((3..6).all(|shard| view(&cluster, shard).has_left_ring()));
+    change_shards(&mut cluster, 2);
+    cluster.finish();
 }
 
 /// Restarts a node, and returns whether its next write has a dot with the uuid of its data directory.

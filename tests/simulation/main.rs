@@ -71,6 +71,15 @@ fn quarantine_ends_when_configurations_overtake_its_start() {
     assert_no_violation(&summary);
 }
 
+/// Thirteen shards wait outside a ring of three, whose first node is cut off from the start.
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn members_know_shards_outside_the_ring_without_the_first_node() {
+    let mut summary = Summary::default();
+    summary.run(RunSpec::new(15_000_175), false);
+    assert_no_violation(&summary);
+}
+
 /// Property W12: shifting all wall clocks by the same amount changes no dot and no response. Skew between
 /// nodes is a separate fault class, and may change the timing of responses.
 ///

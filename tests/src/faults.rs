@@ -7,6 +7,7 @@ mod disk_loss;
 mod injection;
 pub mod nemesis;
 pub(crate) mod node_loss;
+mod processes;
 pub(crate) mod shards;
 mod site_loss;
 mod sites;

@@ -440,6 +440,7 @@ impl World {
             Event::FaultEnd(fault_end) => self.end_fault(fault_end),
             Event::CheckInvariants => {
                 self.check_invariants();
+                self.repeat_join_requests();
                 self.queue.push(self.now + CHECK_INTERVAL, Event::CheckInvariants);
             }
         }

@@ -23,7 +23,7 @@ use quorate_gossip::Instant;
 use quorate_model::format_gate::RETRY_WATERMARK;
 use quorate_ring::NodeId;
 use quorate_runtime::{
-    cluster::Cluster,
+    cluster::{Cluster, is_ring_member},
     context::Cx,
     message::{Message, TrafficClass, watermark::WatermarkMessage},
     replica::RetryWatermark,
@@ -51,7 +51,9 @@ impl WatermarkTracker {
     /// node. It is `None` if there is no such time, or while records still have to move to their owners.
     pub fn update(&mut self, cx: &mut Cx<'_>, compared_at: Option<Instant>) {
         let (cluster, now) = (cx.cluster, cx.now.mono);
-        let members = cluster.config.members_of_either_ring();
+        // A former member counts only until it has handed off its data, because it is then stopped.
+        let mut members = cluster.config.members_of_either_ring();
+        members.retain(|node| !cluster.is_empty_nonmember(*node));
         let is_anyone_unreachable = members.iter().any(|node| !cluster.can_reach(*node));
         if mem::take(&mut cx.replica.watermark.has_applied_retry) || is_anyone_unreachable {
             self.diverged_at = Some(now);
@@ -61,7 +63,8 @@ impl WatermarkTracker {
             // No watermark may stay in the future after wrong clocks were corrected.
             cx.replica.watermark.at_ms = cx.replica.watermark.at_ms.min(Some(now_ms));
         }
-        let Some(&collector) = members.first().filter(|_| is_in_use(cluster)) else {
+        let collector = members.iter().find(|node| is_ring_member(&cluster.config, **node));
+        let Some(&collector) = collector.filter(|_| is_in_use(cluster)) else {
             return;
         };
         if collector == cluster.me {

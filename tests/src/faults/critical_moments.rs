@@ -46,6 +46,7 @@ impl World {
     /// Sometimes injects a fault aimed at the ring-change phase that has just begun.
     pub(crate) fn inject_ring_change_faults(&mut self, config: &Arc<ClusterConfig>) {
         self.plan_loss_in_phase(config);
+        self.stall_change_of_shards(config);
         self.plan_transfer_corruption(config);
         if self.options.classes.wiped_joiner && self.faults_on {
             self.wipe_joiner(config);

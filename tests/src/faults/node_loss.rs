@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_ring::{ClusterConfig, Phase, Ring};
+use quorate_ring::{ClusterConfig, Phase, Ring, ShardCount};
 use quorate_store::memory::DiskImage;
 use quorate_wire::{RingRequest, StagedChange};
 
@@ -90,7 +90,11 @@ impl World {
         let Some(node) = self.node_index(id) else {
             return;
         };
-        if self.options.shards_of(node).all(|shard| self.may_die(shard)) {
+        // A removal from a ring with one shard would show nothing that other runs do not.
+        let awaits_shards = self.options.has_shards()
+            && self.options.node_loss == Some(LossTiming::AnyTime)
+            && config.ring_for_reads().shards() == ShardCount::ONE;
+        if !awaits_shards && self.options.shards_of(node).all(|shard| self.may_die(shard)) {
             self.count_fault("nodes_lost_in_sites", self.options.sites.is_on());
             self.kill_permanently(node);
         } else {

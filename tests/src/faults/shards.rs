@@ -5,13 +5,15 @@
 
 use std::collections::BTreeSet;
 
-use quorate_ring::Token;
+use quorate_ring::{ClusterConfig, Phase, Token};
 use quorate_wire::Request;
 
 use crate::{
     clients::workload::{Attempt, Call},
     world::{World, key_owners::TOKEN_SEED},
 };
+
+const MS: u64 = 1_000_000;
 
 /// Returns the token of a request that reads or writes one key.
 pub(crate) fn token_of(request: &Request) -> Option<Token> {
@@ -56,6 +58,43 @@ impl World {
             }
         }
         all
+    }
+
+    /// Often cuts a node off just as the number of shards begins to change. The change would otherwise end
+    /// within milliseconds, before any write needs a fallback while the rings name different shards.
+    pub(super) fn stall_change_of_shards(&mut self, config: &ClusterConfig) {
+        let changes =
+            config.old_ring.as_ref().is_some_and(|old| old.shards() != config.ring.shards());
+        if changes
+            && config.phase == Phase::Moving
+            && self.options.ring_interval.is_some()
+            && self.shard_rng.chance(500_000)
+        {
+            let node = self.shard_rng.index(self.options.node_count());
+            let duration = self.shard_rng.between(2_000, 5_000) * MS;
+            self.cut_off(node, 0, duration);
+        }
+    }
+
+    /// Lets each further shard outside the ring send a join request to the first shard of its node.
+    pub(crate) fn repeat_join_requests(&mut self) {
+        if !self.options.shards.asks_to_join {
+            return;
+        }
+        for shard in self.options.node_count()..self.processes.len() {
+            let (node, member) = (self.options.node_of(shard), &self.members[shard]);
+            let Ok([first, own]) = self.processes.get_disjoint_mut([node, shard]) else { continue };
+            let now = [&first, &own].map(|process| process.clock.moment(self.now));
+            if !own.paused
+                && let (Some(asked), Some(asking)) = (&mut first.machine, &mut own.machine)
+                && asking.state_view().config().member(member.id).is_none()
+                && let Ok(response) = asked.handle_join_request(now[0], member)
+            {
+                asking.handle_join_response(now[1], first.id, &response);
+                self.handle_outputs(node);
+                self.handle_outputs(shard);
+            }
+        }
     }
 
     /// Passes three of four requests for a key to that key's shard of their node, as a front end does. The

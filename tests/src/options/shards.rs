@@ -1,8 +1,8 @@
 //! Draws how many shards the nodes of a run have.
 
-use quorate_ring::ShardCount;
+use quorate_ring::{Phase, ShardCount};
 
-use super::{MS, Options};
+use super::{LossTiming, MS, Options};
 use crate::world::rng::Rng;
 
 /// The random stream that selects the seeds with shards. It selects none of the seeds that reproduced a bug
@@ -18,11 +18,19 @@ pub struct ShardOptions {
     pub initial: ShardCount,
     /// Whether most requests for a key go to that key's shard of the node that the client has chosen.
     pub routes_by_key: bool,
+    /// Whether further shards outside the ring are known only from their join requests, and are therefore
+    /// unadmitted, as in the server. Otherwise they are admitted from the start, and serve clients too.
+    pub asks_to_join: bool,
 }
 
 impl Default for ShardOptions {
     fn default() -> Self {
-        Self { running: ShardCount::ONE, initial: ShardCount::ONE, routes_by_key: false }
+        Self {
+            running: ShardCount::ONE,
+            initial: ShardCount::ONE,
+            routes_by_key: false,
+            asks_to_join: false,
+        }
     }
 }
 
@@ -43,8 +51,11 @@ impl Options {
             // The number of shards changes only with the ring, which ordinary runs change too seldom.
             let is_intact =
                 self.dir_faults == super::DirFaults::NONE && !self.classes.corrupts_records();
-            if is_intact && self.strong.corruption == 0 && rng.chance(500_000) {
-                self.ring_interval.get_or_insert(self.duration / 20 + 300 * MS);
+            if is_intact && self.strong.corruption == 0 {
+                let loses_node = self.maybe_lose_sharded_node();
+                if rng.chance(500_000) || loses_node {
+                    self.ring_interval.get_or_insert(self.duration / 20 + 300 * MS);
+                }
             }
         }
         // Shards need the newest cluster version.
@@ -54,6 +65,21 @@ impl Options {
         let mut options = self.with_shards(running, initial);
         options.shards.routes_by_key = true;
         options
+    }
+
+    /// Lets a node die permanently in half of the runs, because only its removal shows that all its shards go.
+    fn maybe_lose_sharded_node(&mut self) -> bool {
+        let mut rng = Rng::new(self.seed, 0x5d1e);
+        let dies = self.nodes >= 3 && !self.classes.stranded_retries && rng.chance(500_000);
+        if dies {
+            let steps = [Phase::Moving, Phase::Switched, Phase::Stable].map(LossTiming::InPhase);
+            let timing = *rng.pick(&[steps, [LossTiming::AnyTime; 3]].concat());
+            self.node_loss.get_or_insert(timing);
+            self.workload.w_min = 2;
+            // The model of expiring keys allows no copy to be lost.
+            self.data.expiring_keys = false;
+        }
+        dies
     }
 
     /// Makes each node run `running` shards, of which the first ring has `initial`. Set the numbers of nodes
@@ -67,7 +93,7 @@ impl Options {
         self.sites.node_sites = self.sites.node_sites.repeat(running.into());
         let [running, initial] =
             [running, initial].map(|count| ShardCount::new(count).expect("a power of two"));
-        self.shards = ShardOptions { running, initial, routes_by_key: false };
+        self.shards = ShardOptions { running, initial, ..ShardOptions::default() };
         self
     }
 
@@ -114,5 +140,11 @@ mod tests {
         };
         assert!((450..550).contains(&(count(2) + count(4))));
         assert!(count(4) > 100);
+    }
+
+    #[test]
+    fn one_seed_in_twenty_loses_a_node_with_several_shards() {
+        let runs = (0..2_000).map(Options::from_seed);
+        assert!(runs.filter(|run| run.has_shards() && run.node_loss.is_some()).count() > 100);
     }
 }

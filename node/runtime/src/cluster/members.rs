@@ -129,9 +129,13 @@ impl Cluster {
         out: &mut Outbox,
         member: &Member,
     ) -> Result<(), ErrorBody> {
+        // A member's spare shard asks whenever it runs. If it has left the ring, it does not ask to return, and
+        // nothing must wait for it once it is stopped.
+        let has_left = self.ring.member(member.id_of_shard(Shard::FIRST)).is_some()
+            && self.pending_members.get(&member.id).is_some_and(|known| known.has_left);
         if let Some(known) = self.pending_members.get_mut(&member.id)
             && known.member == *member
-            && !known.has_left
+            && known.has_left == has_left
         {
             known.last_seen = LastSeen::now(self.now.mono);
             return Ok(());
@@ -150,7 +154,7 @@ impl Cluster {
             member: member.clone(),
             version: version.saturating_add(1),
             last_seen: LastSeen::now(self.now.mono),
-            has_left: false,
+            has_left,
             applicant,
             states_default_weight: false,
         };
