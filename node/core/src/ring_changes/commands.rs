@@ -235,8 +235,8 @@ impl RingCommandHandler<'_> {
             Some(member) => Err(ErrorBody {
                 limit: Some(Limit::NotEmpty),
                 ..conflict_error(format!(
-                    "{} has left the ring, but has not confirmed handing off all its data: it is \
-                     down or still transferring (see quorate ring transfers). Commit again later",
+                    "{} is about to enter the ring, but has not confirmed that it has no data to hand off: \
+                     it is down or still transferring (see quorate ring transfers). Commit again later",
                     member.name
                 ))
             }),

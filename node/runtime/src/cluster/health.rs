@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, Shard};
 use quorate_wire::{ConditionKind, NodeCondition};
 
 use super::{Cluster, is_ring_member, node_admission::JOINING_NODE_DOWN_AFTER};
@@ -45,7 +45,18 @@ impl Cluster {
         }
         let own = self.addresses.own_announced_member().filter(|own| own.id == node);
         let name = own.map_or_else(|| self.node_name(node), |own| own.name.clone());
-        Some(if !is_unadmitted {
+        let (name, shard) = Shard::split_member_name(&name);
+        let first = self.config.ring.member(NodeId::from_name(name));
+        Some(if first.is_some() && shard != Shard::FIRST && !self.config.removed.contains(&node) {
+            let (number, used) = (shard.get(), self.config.ring.shards());
+            let message =
+                format!("shard {number} of {name} is not in the ring, which uses {used} per node");
+            if is_unadmitted {
+                NodeCondition::critical(ConditionKind::NotAdmitted, message)
+            } else {
+                NodeCondition::warning(ConditionKind::LeftRing, message)
+            }
+        } else if !is_unadmitted {
             let message = format!(
                 "{name} is running, but no longer in the ring: stop it once quorate ring wait has \
                  succeeded"

@@ -43,7 +43,8 @@ impl Cluster {
         let message = format!("{name} has not been admitted to the cluster");
         Err(ErrorBody::overloaded(Limit::Draining, message).not_applied().with_advice(&format!(
             "Try another node, \
-             or run quorate ring stage join {name}"
+             or run quorate ring stage join {}",
+            self.machine_name(self.me)
         )))
     }
 

@@ -11,7 +11,7 @@
 use bytes::Bytes;
 use quorate_core::node::{META_CONFIG_KEY, META_MEMBERS_KEY};
 use quorate_model::storage::{Table, Write, cluster_state::store_data_dir_version};
-use quorate_ring::{ClusterConfig, PartitionCount, Ring};
+use quorate_ring::{ClusterConfig, PartitionCount, Ring, ShardCount};
 use quorate_runtime::cluster::pending_members::JoinResponse;
 use quorate_store::{DiskEngine, Engine as _, OpenError, SyncMode};
 
@@ -19,7 +19,7 @@ use super::membership_file::MembershipFile;
 use crate::{
     config::{MemberConfig, NodeConfig, error::ServeError},
     host::{
-        initial_members::{SHARDS_SETTING, describe_mismatch, is_current_member, ring_differences},
+        initial_members::{describe_mismatch, is_current_member, ring_differences},
         siblings::shards_in_either_ring,
     },
     quic::join::Joiner,
@@ -155,7 +155,7 @@ pub(super) fn discover_cluster(
     }
     tracing::info!(cluster = config.cluster.name, "bootstrapping a cluster");
     Ok(InitialClusterInfo {
-        initial_ring: build_initial_ring(config, cluster)?,
+        initial_ring: build_initial_ring(config, cluster, config.shard_count())?,
         cluster_name: config.cluster.name.clone(),
         is_stored: false,
     })
@@ -244,7 +244,8 @@ pub(super) fn check_initial_members(
     if config.members.is_empty() || is_current_member(&config.name, response) {
         return Ok(());
     }
-    let mismatch = describe_mismatch(&config.name, &build_initial_ring(config, cluster)?, response);
+    let configured = build_initial_ring(config, cluster, config.shard_count())?;
+    let mismatch = describe_mismatch(&config.name, &configured, response);
     mismatch.map_or(Ok(()), |message| Err(ServeError::WrongInitialMembers(message)))
 }
 
@@ -286,7 +287,11 @@ const fn ring_seed_from_cluster_id(cluster: u128) -> u32 {
     cluster as u32
 }
 
-fn build_initial_ring(config: &NodeConfig, cluster: u128) -> Result<Ring, ServeError> {
+fn build_initial_ring(
+    config: &NodeConfig,
+    cluster: u128,
+    shards: ShardCount,
+) -> Result<Ring, ServeError> {
     let members = config.members.iter().map(MemberConfig::to_ring_member);
     let mut members = members
         .collect::<Result<Vec<_>, _>>()
@@ -297,7 +302,7 @@ fn build_initial_ring(config: &NodeConfig, cluster: u128) -> Result<Ring, ServeE
     let partitions = PartitionCount::new(config.cluster.partitions).expect("it is validated");
     let ring = Ring::initial_with_shards(
         members,
-        config.shard_count(),
+        shards,
         partitions,
         ring_seed_from_cluster_id(cluster),
         config.cluster.replicas_max,
@@ -329,18 +334,21 @@ fn cluster_info_from_config(
     engine: &DiskEngine,
     cluster: u128,
 ) -> Result<InitialClusterInfo, ServeError> {
-    let configured = build_initial_ring(config, cluster)?;
     let cluster_name = config.cluster.name.clone();
     let has_formed = read_meta(config, engine, META_CONFIG_KEY)?.is_some();
-    let Some(stored) = stored_ring(config, engine)? else {
+    let stored = stored_ring(config, engine)?;
+    // The number of shards is the only setting of the initial ring that an operator changes later.
+    let shards =
+        stored.as_ref().filter(|_| has_formed).map_or_else(|| config.shard_count(), Ring::shards);
+    let configured = build_initial_ring(config, cluster, shards)?;
+    let Some(stored) = stored else {
         return Ok(InitialClusterInfo {
             initial_ring: configured,
             cluster_name,
             is_stored: has_formed,
         });
     };
-    let mut differences = ring_differences(&configured, &stored);
-    differences.retain(|setting| !has_formed || setting != SHARDS_SETTING);
+    let differences = ring_differences(&configured, &stored);
     if !differences.is_empty() {
         let mismatch = ServeError::RingMismatch { dir: config.data_dir.clone(), differences };
         if !has_formed {

@@ -9,14 +9,11 @@ use quorate_runtime::cluster::{has_formed, pending_members::JoinResponse};
 use super::{Host, split_brain::SelfEvictionReason};
 use crate::config::error::join_advice;
 
-/// The only setting of the initial ring that an operator changes later.
-pub(crate) const SHARDS_SETTING: &str = "shards";
-
 /// Names the settings in which two initial rings differ. Ignores addresses, because they may change.
 pub(crate) fn ring_differences(ours: &Ring, theirs: &Ring) -> Vec<String> {
     let mut differences = Vec::new();
     if ours.shards() != theirs.shards() {
-        differences.push(SHARDS_SETTING.to_owned());
+        differences.push("shards".to_owned());
     }
     let (ours, theirs) = (ours.by_node(), theirs.by_node());
     if ours.partitions() != theirs.partitions() {

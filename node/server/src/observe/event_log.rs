@@ -109,7 +109,7 @@ pub(crate) fn report_event(
             node = name(*node),
             "the records of a corrupt block cannot be rebuilt while this replica is down: start \
              it, or remove it with quorate ring stage remove {} --dead",
-            name(*node)
+            quorate_wire::by_node::node_of(&name(*node))
         ),
         Event::GapRefilled => tracing::warn!(
             "closed the gap of a corrupt block; its records are restored if any other replica had them"
