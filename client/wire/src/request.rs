@@ -65,8 +65,8 @@ const fn collection_key(query: &QueryRequest) -> Option<&Bytes> {
 }
 
 impl Request {
-    /// Returns the bucket and the key whose replicas are best suited to serve this request. `None` if any node
-    /// is as good as another.
+    /// Returns the bucket and the key whose replicas are best suited to serve this request. `None` if any
+    /// node is as good as another.
     #[must_use]
     pub fn routing_key(&self) -> Option<(&str, &[u8])> {
         let (bucket, key) = match self {

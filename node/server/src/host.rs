@@ -1,6 +1,6 @@
 //! Drives the node: passes it every input, and carries out its outputs.
 //!
-//! A `Host` drives one shard; `siblings` connects the shards of a process.
+//! A `Host` drives one shard; `local_shards` connects the shards of a process.
 //!
 //! The node is behind one lock, which is the only serial part of a shard. A task that has read bytes from
 //! a connection decodes their frames, takes the lock, and passes them all to the node. It releases the lock
@@ -18,6 +18,7 @@ pub(crate) mod health;
 pub(crate) mod initial_members;
 mod input_batching;
 mod load_reports;
+pub(crate) mod local_shards;
 mod membership;
 pub(crate) mod memory_monitor;
 mod op_ids;
@@ -28,7 +29,6 @@ mod redis_broadcast;
 mod request_inbox;
 pub(crate) mod service_status;
 mod shard_advice;
-pub(crate) mod siblings;
 pub(crate) mod split_brain;
 mod store_pauses;
 pub(super) mod submit_request;
@@ -109,7 +109,7 @@ pub(super) struct Host {
     next_request_id: AtomicU64,
     /// Notified when a node that was able to serve clients may have become unable to.
     pub(super) service_changed: Arc<Notify>,
-    siblings: siblings::Siblings,
+    local_shards: local_shards::LocalShards,
     /// A copy of the node's access table that can be read without the lock.
     access: ArcSwap<AccessTable>,
     /// A copy of the configuration epoch that can be read without the lock.
@@ -267,7 +267,7 @@ impl Host {
             inbox: request_inbox::Inbox::default(),
             next_request_id: AtomicU64::new(1),
             service_changed: parts.service_changed,
-            siblings: siblings::Siblings::new(
+            local_shards: local_shards::LocalShards::new(
                 &parts.name,
                 parts.node.state_view().ring_for_reads(),
             ),
@@ -338,12 +338,12 @@ impl Host {
         let epoch = inner.node.state_view().config().epoch.get();
         if self.epoch.load(Ordering::Relaxed) != epoch {
             self.epoch.store(epoch, Ordering::Release);
-            self.siblings.publish_ring(inner.node.state_view().ring_for_reads());
+            self.local_shards.publish_ring(inner.node.state_view().ring_for_reads());
         }
         self.process_node_outputs(&mut inner);
         let is_ready = inner.node.state_view().is_ready();
         if mem::replace(&mut inner.was_ready, is_ready) != is_ready {
-            self.siblings.publish_readiness(is_ready);
+            self.local_shards.publish_readiness(is_ready);
             self.service_changed.notify_one();
         }
         let has_commands = inner.store.has_queued_writes() || inner.reads_in_flight > 0;

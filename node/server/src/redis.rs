@@ -21,6 +21,7 @@
 //! | `per_user_lru` | the cache of scripts or cursors, in which no user displaces the others |
 //! | `blocking_pops`, `blocking_pop_waiters` | blocking pops, and the wait queues of their clients |
 //! | `key_queues` | runs one queue for each key in use, and sends its requests to the node |
+//! | `key_tables` | the keys that have a queue, shared by all shards |
 //! | `shared_state` | the state and the limits that the connections of a shard share |
 //! | `keyspace_commands` | commands about several keys, or all |
 //! | `hash_and_set_scans` | commands that read a range of a hash or set, in a sorted bucket |
@@ -49,6 +50,7 @@ mod dispatch;
 mod hash_and_set_scans;
 mod info;
 mod key_queues;
+mod key_tables;
 mod keyspace_commands;
 mod multi_exec;
 mod peer_broadcast;

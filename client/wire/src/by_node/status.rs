@@ -27,7 +27,7 @@ use crate::{
 pub struct ShardReport {
     /// Which shard it is.
     pub shard: Shard,
-    /// False if the ring has no use for the shard, which then has no effect on the report of its node.
+    /// False if the ring has no use for the shard, whose state then does not affect that of its node.
     pub is_used: bool,
     /// The shard's own row, under its name as a member.
     pub status: NodeStatus,
@@ -56,6 +56,8 @@ impl NodeReport {
         for further in node.shards[1..].iter().filter(|shard| shard.is_used) {
             add_shard(&mut node.total, &further.status);
         }
+        // Quarantined records stay with a shard that has left the ring.
+        node.total.quarantine = node.shards.iter().map(|shard| shard.status.quarantine).sum();
         node
     }
 
@@ -194,7 +196,6 @@ fn add_shard(total: &mut NodeStatus, shard: &NodeStatus) {
     total.gaps += shard.gaps;
     total.behind_keys += shard.behind_keys;
     total.disk_bytes += shard.disk_bytes;
-    total.quarantine += shard.quarantine;
     total.draining |= shard.draining;
     total.rebuilding |= shard.rebuilding;
     total.lacks_cluster_time |= shard.lacks_cluster_time;

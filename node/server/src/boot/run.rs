@@ -7,8 +7,8 @@
 //! | completions | the store's thread has ended |
 //! | the store's thread | the node is stopping, or its disk failed: exit 1 |
 //!
-//! Each shard runs these tasks on a runtime of its own, and the shards share one fate: a panic in any task, or
-//! the failure of any store, ends the process.
+//! Each shard runs these tasks on a runtime of its own, and the shards share one fate: a panic in any task,
+//! or the failure of any store, ends the process.
 
 use std::{
     net::{SocketAddr, TcpListener, UdpSocket},
@@ -38,7 +38,7 @@ use super::{
 use crate::{
     access::PortKind,
     config::{NodeConfig, build_info::UNOPTIMISED_WARNING, error::ServeError, files},
-    host::{Host, memory_monitor, siblings::introduce_siblings},
+    host::{Host, local_shards::introduce_shards, memory_monitor},
     http::{self, HttpFrontend},
     net::{advertised_address::ClientFacingAddress, frames::quic_close_code, listener},
     observe::{logging, traces},
@@ -316,7 +316,7 @@ impl Server<'_> {
             components.push(built.await.expect("a panic ends the process")?);
         }
         let hosts: Vec<_> = components.iter().map(|shard| shard.host.clone()).collect();
-        introduce_siblings(&hosts);
+        introduce_shards(&hosts);
         let first = &hosts[0];
         first.set_revoked_tokens(reload_credentials::parse_credential_ids(&config.revoked_tokens));
         let http_tasks = HttpTasks::default();
@@ -363,7 +363,8 @@ impl Server<'_> {
         evicted.map_or(Ok(if are_closed { reason } else { ExitReason::Forced }), Err)
     }
 
-    /// Starts serving the HTTP and Redis ports. The first shard accepts connections, and all shards serve them.
+    /// Starts serving the HTTP and Redis ports. The first shard accepts connections, and all shards serve
+    /// them.
     fn spawn_front_ends(
         &self,
         first: &Arc<Host>,

@@ -38,8 +38,9 @@ impl NodeConfig {
         self.threads.map_or_else(default, |threads| threads / shards).max(1)
     }
 
-    /// Returns the settings of one shard of a valid configuration: its port, its directory, and its part of the
-    /// limits on the disk. `name`, `advertise`, `members`, `memory` and `threads` still describe the node.
+    /// Returns the settings of one shard of a valid configuration: its port, its directory, and its part of
+    /// the limits on the disk. `name`, `advertise`, `members`, `memory` and `threads` still describe the
+    /// node.
     pub(crate) fn for_shard(&self, shard: Shard) -> Self {
         let part = |total: SizeSetting| SizeSetting(total.0.div_ceil(self.shards.into()));
         let listen = self.listen_address_of(shard).filter(|_| shard != Shard::FIRST);

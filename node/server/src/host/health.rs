@@ -75,7 +75,7 @@ impl HealthMonitor {
             });
             log.log_condition_changes(&conditions);
             let critical = conditions.into_iter().find(|condition| condition.critical);
-            self.host.siblings.critical_condition.store(critical.map(Arc::new));
+            self.host.local_shards.critical_condition.store(critical.map(Arc::new));
             self.host.service_changed.notify_one();
             tokio::select! {
                 biased;
@@ -295,7 +295,7 @@ impl Host {
     pub(crate) fn critical_condition(self: &Arc<Self>) -> Option<NodeCondition> {
         self.serving_shards().find_map(|shard| {
             if !Arc::ptr_eq(&shard, self) {
-                return shard.siblings.critical_condition.load().as_deref().cloned();
+                return shard.local_shards.critical_condition.load().as_deref().cloned();
             }
             let all = self.lock_state().node.state_view().health_conditions();
             all.into_iter().find(|condition| condition.critical)

@@ -44,7 +44,7 @@ impl Host {
         let inner = self.lock_state();
         let view = inner.node.state_view();
         let members = view.ring_for_reads().node_count();
-        let reachable = members - unreachable_peers(view, self.siblings.shard).count();
+        let reachable = members - unreachable_peers(view, self.local_shards.shard).count();
         ServiceStatus { stage, members, reachable }
     }
 

@@ -12,7 +12,8 @@ use nix::{
 
 use crate::config::error::ServeError;
 
-/// The lowest acceptable limit of open files, per shard. Below it, the store or HTTP would run out under load.
+/// The lowest acceptable limit of open files, per shard. Below it, the store or HTTP would run out under
+/// load.
 const OPEN_FILES_MIN: u64 = 1_024;
 
 /// Clock ticks per second, the unit of CPU times in `/proc/self/stat`. The kernel's interface fixes

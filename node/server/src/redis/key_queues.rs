@@ -3,7 +3,6 @@
 //! A queue has a task of its own. But the queues that a command on many keys opens share a task, so that
 //! their requests reach the inbox together.
 
-mod key_tables;
 mod read_admission;
 
 use std::{
@@ -38,10 +37,10 @@ use tokio::{
 };
 use tokio_util::task::TaskTracker;
 
-pub(super) use self::key_tables::KeyTables;
 use super::{
     caller_identity::RedisCaller,
     contended_key_locks::{KeyAccessKind, hash_key},
+    key_tables::{BucketAndKey, KeyTables},
     reply_queue::{RepliesWithMemoryLease, into_single_reply},
     script_limits::{
         CommandResourceLimiter, SlowScriptPermit, cpu_deadline, try_reserve_reply_memory,
@@ -89,12 +88,8 @@ impl Database {
     }
 }
 
-/// The name of a bucket, a key, and the id of the bucket. A recreated bucket may have another mode, so it
-/// gets new queues.
-type BucketAndKey = (Arc<str>, Name, u64);
-
 /// Where the replies to a submission go, and the memory that is counted for them.
-struct ReplySender {
+pub(super) struct ReplySender {
     caller: Arc<RedisCaller>,
     sender: oneshot::Sender<RepliesWithMemoryLease>,
     /// The memory of the replies to a script or transaction.
@@ -170,7 +165,7 @@ pub(super) struct KeyQueues {
     /// The memory for the values that the queues decode and write. It is not part of the response pool,
     /// because a queue holds a response while it waits for this memory.
     value_pool: Arc<BytePool>,
-    pub(super) tables: Arc<KeyTables>,
+    pub(super) tables: Arc<KeyTables<AtomicCommandGroup<ReplySender>>>,
     inner: Mutex<QueueTable>,
 }
 
@@ -184,7 +179,7 @@ impl KeyQueues {
     pub(super) fn new(
         host: Arc<Host>,
         tasks: TaskTracker,
-        tables: Arc<KeyTables>,
+        tables: Arc<KeyTables<AtomicCommandGroup<ReplySender>>>,
         bucket_names: Vec<String>,
         seed: u64,
     ) -> Self {

@@ -19,14 +19,9 @@ use tokio_util::{
 };
 
 use super::{
-    blocking_pop_waiters::WaitQueues,
-    caller_identity::RedisCaller,
-    key_queues::{KeyQueues, KeyTables},
-    pubsub_channels::SubscriptionRegistry,
-    readiness::Readiness,
-    scan_cursors::ScanCursors,
-    scripts::CompiledScripts,
-    stats::Stats,
+    blocking_pop_waiters::WaitQueues, caller_identity::RedisCaller, key_queues::KeyQueues,
+    key_tables::KeyTables, pubsub_channels::SubscriptionRegistry, readiness::Readiness,
+    scan_cursors::ScanCursors, scripts::CompiledScripts, stats::Stats,
 };
 use crate::{
     access::{PortKind, plaintext_policy::PlaintextPolicy},

@@ -6,7 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_model::quorum::{Quorum, QuorumSettings, SloppyFallbacks, Threshold};
 use quorate_ring::{Member, NodeId, Partition, Ring};
-use quorate_wire::{BucketInfo, ConditionKind, Mode, NodeStatus, by_node::ClusterReport};
+use quorate_wire::{
+    BucketInfo, ConditionKind, Mode, NodeStatus,
+    by_node::{ClusterReport, NodeReport, ShardReport},
+};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -35,6 +38,9 @@ impl<'a> UsableNodes<'a> {
         let mut unavailable = names(&|node| {
             is_down_or_unresponsive(node) || node.conditions.iter().any(|found| found.critical)
         });
+        let not_connected = members_without_connection(report);
+        let blocked = report.nodes.iter().flat_map(|node| blocked_shards(node, &not_connected));
+        unavailable.extend(blocked.map(|shard| shard.status.name.clone()));
         for node in down {
             unavailable.extend(ring.shards().iter().map(|shard| shard.member_name(node)));
         }
@@ -90,6 +96,33 @@ impl<'a> UsableNodes<'a> {
         2 * members.iter().filter(|member| self.node_is_available(member.id)).count()
             > members.len()
     }
+}
+
+/// Returns the members to which some other member cannot connect.
+pub(super) fn members_without_connection(report: &ClusterReport) -> BTreeSet<&str> {
+    let peers = report.members().flat_map(|shard| &shard.unreachable);
+    peers.map(|(peer, _)| peer.as_str()).collect()
+}
+
+/// Returns the shards of a node that cannot be reached although others can. They run in one process, so the
+/// likely cause is a firewall. For `not_connected`, see [`members_without_connection`].
+pub(super) fn blocked_shards<'a>(
+    node: &'a NodeReport,
+    not_connected: &BTreeSet<&str>,
+) -> Vec<&'a ShardReport> {
+    let (mut missed, mut reached): (Vec<_>, Vec<_>) =
+        node.used_shards().partition(|shard| is_down_or_unresponsive(&shard.status));
+    if missed.is_empty() {
+        // The observer may be a sibling, whose packets pass no firewall.
+        (missed, reached) = node
+            .used_shards()
+            .partition(|shard| not_connected.contains(shard.status.name.as_str()));
+    }
+    // A shard that cannot respond may have reported why.
+    missed.retain(|shard| {
+        !reached.is_empty() && shard.status.conditions.iter().all(|found| !found.critical)
+    });
+    missed
 }
 
 /// True if a member is down or unresponsive. The gossip state alone is not enough: gossip takes seconds to

@@ -25,7 +25,8 @@ use serde::Serialize;
 use self::Severity::{Critical, Info, Warning};
 use super::{
     availability::{
-        UnavailableOperation, UsableNodes, is_down_or_unresponsive, unavailable_operations,
+        UnavailableOperation, UsableNodes, blocked_shards, is_down_or_unresponsive,
+        members_without_connection, unavailable_operations,
     },
     clocks::{clocks_disagree, describe_clock_offset},
     health::{is_informational, ring_change_stall_reasons},
@@ -149,8 +150,7 @@ impl ClusterHealth {
         let is_stable = status.ring_state == Phase::Stable;
         let successors =
             if is_stable { pair_with_new_nodes(&members, nodes) } else { BTreeMap::new() };
-        let not_connected = report.members().flat_map(|shard| &shard.unreachable);
-        let not_connected = not_connected.map(|(peer, _)| peer.as_str()).collect();
+        let not_connected = members_without_connection(report);
         for node in nodes.iter().chain(&report.departed) {
             // Both sides of a network partition would otherwise be told to remove each other.
             let may_remove = has_majority && !lost_sites.contains(node.site.as_str());
@@ -236,25 +236,12 @@ fn format_shards(node: &NodeReport, shards: &[&ShardReport]) -> String {
     format!("shard{plural} {} of {}", numbers.join(", "), node.name)
 }
 
-/// Returns a condition if only some shards of a node can be reached. They run in one process, so the likely
-/// cause is a firewall. `not_connected` has the members to which some other member cannot connect.
+/// Returns a condition if only some shards of a node can be reached.
 fn unreachable_shards_condition(
     node: &NodeReport,
     not_connected: &BTreeSet<&str>,
 ) -> Option<Condition> {
-    let (mut reached, mut missed): (Vec<_>, Vec<_>) =
-        node.used_shards().partition(|shard| responds(&shard.status));
-    if missed.is_empty() {
-        // The observer may be a sibling, whose packets pass no firewall.
-        (missed, reached) = node
-            .used_shards()
-            .partition(|shard| not_connected.contains(shard.status.name.as_str()));
-    }
-    // A shard that cannot respond may have reported why.
-    missed.retain(|shard| shard.status.conditions.iter().all(|found| !found.critical));
-    if missed.is_empty() || reached.is_empty() {
-        return None;
-    }
+    let missed = Some(blocked_shards(node, not_connected)).filter(|missed| !missed.is_empty())?;
     let addresses: Vec<&str> = missed.iter().map(|shard| shard.status.address.as_str()).collect();
     let message = format!(
         "{} cannot be reached, although the node is running. Unless it is just starting or stopping, allow \

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use quorate_client::{Client, raw};
-use quorate_ring::{Partition, Phase, Ring};
+use quorate_ring::{NodeId, Partition, Phase, Ring};
 use quorate_server::view::{
     availability::{PartitionsWithoutQuorum, UsableNodes, is_down_or_unresponsive},
     clocks::{clocks_prevent_confirmation, describe_clock_offset},
@@ -16,7 +16,7 @@ use quorate_server::view::{
     text_formats::format_duration,
 };
 use quorate_wire::{
-    BucketInfo, ConditionKind, ErrorCode, Mode,
+    BucketInfo, ConditionKind, ErrorCode, Mode, RingStatus,
     by_node::{ClusterReport, NodeReport, node_of},
 };
 use serde_json::{Value, json};
@@ -195,6 +195,23 @@ fn reasons_not_to_stop(
     reasons
 }
 
+/// Names the shards that have left the ring, but still have data. A node that is restarted with fewer shards
+/// would never hand it off.
+fn unfinished_handoffs(change: &RingStatus, ring: &Ring, down: &[String]) -> Vec<String> {
+    let stops =
+        |shard: &str| node_of(shard) != shard && down.iter().any(|node| node == node_of(shard));
+    let has_left = |shard: &str| ring.member(NodeId::from_name(shard)).is_none();
+    let rows = change.transfers.iter().filter(|row| row.up && !row.clean);
+    rows.filter(|row| stops(&row.node) && has_left(&row.node))
+        .map(|row| {
+            format!(
+                "the unused shard {} is still handing off data: see quorate ring wait",
+                row.node
+            )
+        })
+        .collect()
+}
+
 /// Returns warnings that do not forbid the stop.
 fn non_blocking_warnings(
     status: &ClusterReport,
@@ -324,7 +341,14 @@ impl SafeToStopArgs {
                     .map(|site| BucketAvailability::assess_bucket(bucket.clone(), site, &after)),
             );
         }
-        let reasons = reasons_not_to_stop(&status, &left, &after, &down);
+        let mut reasons = reasons_not_to_stop(&status, &left, &after, &down);
+        if status.has_shards() {
+            reasons.extend(unfinished_handoffs(
+                &raw::transfers_by_shard(client).await?,
+                &ring,
+                &down,
+            ));
+        }
         let losses = site_loss_warnings(&status, &ring, &buckets, &self.down_site);
         let warnings =
             [non_blocking_warnings(&status, &after, &buckets, &down), losses.clone()].concat();
@@ -365,7 +389,7 @@ impl SafeToStopArgs {
 #[cfg(test)]
 mod tests {
     use quorate_ring::{Member, PartitionCount, ShardCount};
-    use quorate_wire::{ClusterStatus, NodeCondition, NodeStatus};
+    use quorate_wire::{ClusterStatus, NodeCondition, NodeStatus, TransferRow};
 
     use super::*;
 
@@ -468,6 +492,44 @@ mod tests {
             let left = BucketAvailability::assess_bucket(bucket(true, 0), "main", &after);
             assert_eq!((left.unreadable, left.unwritable), failing, "{kind}");
         }
+    }
+
+    #[test]
+    fn shard_that_others_cannot_connect_to_counts_as_down() {
+        let (nodes, shards) = (ring(3).members().to_vec(), ShardCount::new(2).unwrap());
+        let ring = Ring::initial_with_shards(nodes, shards, PartitionCount::new(16).unwrap(), 1, 3)
+            .unwrap();
+        let row = |member: &Member| NodeStatus {
+            name: member.name.clone(),
+            version: Some(String::new()),
+            unreachable: Vec::from_iter(
+                (member.name == "n3/1").then(|| ("n2/1".to_owned(), String::new())),
+            ),
+            ..NodeStatus::default()
+        };
+        let nodes = ring.members().iter().map(row).collect();
+        let status =
+            ClusterReport::new(ClusterStatus { nodes, ..ClusterStatus::default() }, Some(&ring));
+        let after = UsableNodes::new(&ring, &status, &["n1".to_owned()]);
+        assert_eq!(
+            BucketAvailability::assess_bucket(bucket(true, 0), "main", &after).unreadable,
+            8
+        );
+    }
+
+    #[test]
+    fn node_must_not_stop_while_an_unused_shard_hands_off_data() {
+        let row = |(node, clean): (&str, bool)| TransferRow {
+            node: node.to_owned(),
+            up: true,
+            clean,
+            ..TransferRow::default()
+        };
+        let transfers =
+            [("n1", false), ("n1/1", false), ("n2", false), ("n2/1", true)].map(row).into();
+        let change = RingStatus { transfers, ..RingStatus::default() };
+        let count = |node: &str| unfinished_handoffs(&change, &ring(3), &[node.to_owned()]).len();
+        assert_eq!([count("n1"), count("n2")], [1, 0]);
     }
 
     #[test]

@@ -1,9 +1,9 @@
 //! Connects the shards of one process: picks the shard for a connection and for a request.
 //!
-//! An HTTP or Redis connection is served by the threads of one shard, and uses that shard's limits and its view of
-//! the cluster. Each of its requests goes to the inbox of the shard that owns the key. Shards read each other's
-//! state only through atomics, so their threads do not wait for each other's state machines. A request that
-//! reaches the wrong shard is merely slower, because any member forwards.
+//! An HTTP or Redis connection is served by the threads of one shard, and uses that shard's limits and its
+//! view of the cluster. Each of its requests goes to the inbox of the shard that owns the key. Shards read
+//! each other's state only through atomics, so their threads do not wait for each other's state machines. A
+//! request that reaches the wrong shard is merely slower, because any member forwards.
 
 use std::{
     net::SocketAddr,
@@ -27,7 +27,7 @@ use crate::{access::PortKind, memory::budget::MemoryBudget, observe::audit};
 const CLUSTER_VERSION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What a shard knows of the other shards of its process, and what they may read of it without a lock.
-pub(super) struct Siblings {
+pub(super) struct LocalShards {
     me: NodeId,
     pub(super) shard: Shard,
     runtime: Handle,
@@ -41,7 +41,7 @@ pub(super) struct Siblings {
     pub(super) critical_condition: ArcSwapOption<NodeCondition>,
 }
 
-impl Siblings {
+impl LocalShards {
     /// Must be called on the runtime of the member `name`.
     pub(super) fn new(name: &str, ring: &Ring) -> Self {
         Self {
@@ -80,9 +80,9 @@ impl Siblings {
 }
 
 /// Makes the shards of a process, given in order, known to each other.
-pub(crate) fn introduce_siblings(hosts: &[Arc<Host>]) {
+pub(crate) fn introduce_shards(hosts: &[Arc<Host>]) {
     for host in hosts {
-        host.siblings.hosts.get_or_init(|| hosts.iter().map(Arc::downgrade).collect());
+        host.local_shards.hosts.get_or_init(|| hosts.iter().map(Arc::downgrade).collect());
     }
 }
 
@@ -93,32 +93,32 @@ impl Host {
     }
 
     pub(crate) fn is_first_shard(&self) -> bool {
-        self.siblings.shard == Shard::FIRST
+        self.local_shards.shard == Shard::FIRST
     }
 
     pub(crate) fn is_ready(&self) -> bool {
-        self.siblings.is_ready.load(Relaxed)
+        self.local_shards.is_ready.load(Relaxed)
     }
 
     /// The runtime whose threads work for this shard.
     pub(crate) const fn runtime(&self) -> &Handle {
-        &self.siblings.runtime
+        &self.local_shards.runtime
     }
 
     /// Returns the shard that speaks for the whole node.
     pub(crate) fn first_shard(self: &Arc<Self>) -> Arc<Self> {
-        self.siblings.host(Shard::FIRST).unwrap_or_else(|| self.clone())
+        self.local_shards.host(Shard::FIRST).unwrap_or_else(|| self.clone())
     }
 
     /// Returns all shards of the process in order, including those outside the ring.
     pub(crate) fn all_shards(&self) -> impl Iterator<Item = Arc<Self>> {
-        self.siblings.hosts.get().into_iter().flatten().filter_map(Weak::upgrade)
+        self.local_shards.hosts.get().into_iter().flatten().filter_map(Weak::upgrade)
     }
 
     /// Returns the shards on which the node's health depends: the first, and the others in the ring.
     pub(crate) fn serving_shards(&self) -> impl Iterator<Item = Arc<Self>> {
         let shards = self.all_shards();
-        shards.filter(|host| host.is_first_shard() || host.siblings.ring_shards().is_some())
+        shards.filter(|host| host.is_first_shard() || host.local_shards.ring_shards().is_some())
     }
 
     /// Returns the memory budget of all shards together.
@@ -145,8 +145,8 @@ impl Host {
 
     /// Returns the local shard that should serve a request, which a connection of this shard has received.
     pub(super) fn shard_for_request(self: &Arc<Self>, request: &Request) -> Arc<Self> {
-        let siblings = &self.siblings;
-        let Some(shards) = siblings.ring_shards() else {
+        let local = &self.local_shards;
+        let Some(shards) = local.ring_shards() else {
             let first = self.first_shard();
             return if Arc::ptr_eq(&first, self) {
                 first
@@ -162,14 +162,15 @@ impl Host {
             return self.first_shard();
         }
         let owner = request.routing_key().and_then(|(bucket, key)| {
-            siblings.host(shards.shard_of_token(Token::for_key(siblings.ring_seed, bucket, key)))
+            local.host(shards.shard_of_token(Token::for_key(local.ring_seed, bucket, key)))
         });
-        owner.filter(|owner| owner.siblings.can_serve()).unwrap_or_else(|| self.clone())
+        owner.filter(|owner| owner.local_shards.can_serve()).unwrap_or_else(|| self.clone())
     }
 
     /// Returns the number of the shard that should serve the next connection: the one with the fewest.
     pub(crate) fn shard_for_connection(&self, port: PortKind) -> usize {
-        let serving = self.all_shards().enumerate().filter(|(_, host)| host.siblings.can_serve());
+        let serving =
+            self.all_shards().enumerate().filter(|(_, host)| host.local_shards.can_serve());
         let least_busy = serving.min_by_key(|(_, host)| {
             host.connections.authenticated_count(port)
                 + host.connections.unauthenticated_count(port)
