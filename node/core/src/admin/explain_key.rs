@@ -84,7 +84,7 @@ impl ExplainOp {
             token,
             partition: partition.0,
             replicas: replicas.collect(),
-            fallbacks: fallbacks.map(|node| cx.cluster.machine_name(node)).collect(),
+            fallbacks: fallbacks.map(|node| cx.cluster.node_name(node)).collect(),
             hints: self.hint_reports(cx),
         }
     }
@@ -115,8 +115,8 @@ impl ExplainOp {
             for (owner, bytes) in &response.hints {
                 if let Ok(record) = format::decode(&self.record_key, bytes) {
                     reports.push(HintReport {
-                        holder: cx.cluster.machine_name(holder),
-                        owner: cx.cluster.machine_name(*owner),
+                        holder: cx.cluster.node_name(holder),
+                        owner: cx.cluster.node_name(*owner),
                         versions: client_versions(Some(&record.version_set)),
                         clock: version_vector_entries(Some(&record.version_set)),
                     });
@@ -165,7 +165,7 @@ fn describe_stored_copy(
     let suspect = record.is_some_and(|record| record.suspect);
     let version_set = record.map(|record| &record.version_set);
     ReplicaReport {
-        node: cx.cluster.machine_name(node),
+        node: cx.cluster.node_name(node),
         state: if suspect { CopyState::Suspect } else { state },
         versions: client_versions(version_set),
         clock: version_vector_entries(version_set),
@@ -190,10 +190,8 @@ fn paxos_round_report(cx: &Cx<'_>, round: Round) -> RoundReport {
     RoundReport {
         epoch: round.epoch().get(),
         number: round.round_number(),
-        node: voter.map_or_else(
-            || round.actor.uuid.to_string(),
-            |voter| cx.cluster.machine_name(voter.node),
-        ),
+        node: voter
+            .map_or_else(|| round.actor.uuid.to_string(), |voter| cx.cluster.node_name(voter.node)),
     }
 }
 
