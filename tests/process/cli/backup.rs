@@ -1,8 +1,12 @@
 //! `quorate backup` and `restore`, including the backups of earlier releases.
 
-use std::{fs, io::Write as _, path::Path, process::Stdio};
+use std::{collections::BTreeSet, fs, io::Write as _, path::Path, process::Stdio};
 
-use quorate_harness::{DevCluster, cli_output::export, spawn, wait_until, words};
+use quorate_harness::{
+    DevCluster,
+    cli_output::{export, json_lines},
+    spawn, wait_until, words,
+};
 use serde_json::json;
 
 /// Backups carry data across changes of the disk format, so every release must restore this fixture. Never
@@ -64,6 +68,41 @@ fn restore_reads_0_2_0_backup_with_all_modes_and_index() {
     dev.ok(&words("index wait chat by-author"));
     let found = dev.output(&words("find chat by-author bo")).stdout;
     assert!(String::from_utf8(found).unwrap().contains("room"));
+}
+
+#[test]
+fn backups_and_feeds_outlast_a_change_of_shards() {
+    let dev = DevCluster::with_shards(2);
+    let run = |line: &str| dev.ok(&words(line)).json;
+    let import = |keys: std::ops::Range<u32>| {
+        let line = |key| format!("{{\"key\":\"{key}\",\"siblings\":[{{\"value\":\"v\"}}]}}\n");
+        fs::write(dev.path("keys"), keys.map(line).collect::<Vec<_>>().concat()).unwrap();
+        dev.ok(&["import", "f", dev.path("keys").to_str().unwrap()]);
+        dev.wait_until_settled();
+    };
+    let feed = || {
+        let changes = json_lines(&dev, "feed f --cursor-file cursor --until-current");
+        let keys = changes.iter().filter_map(|change| change["key"].as_str()?.parse().ok());
+        keys.collect::<BTreeSet<u32>>()
+    };
+    run("bucket create f --feed 1h");
+    import(0..20);
+    assert_eq!(feed(), (0..20).collect());
+    run("backup full");
+    let scrubs = run("scrub --wait");
+    let records = scrubs["nodes"].as_array().unwrap().iter().map(|node| &node["records"]);
+    assert_eq!(records.collect::<Vec<_>>(), [&json!(20); 3], "{scrubs}");
+
+    import(20..30);
+    dev.change_ring(&["shards", "1"]);
+    let waited = dev.text_command(&words("ring wait")).output().unwrap();
+    assert!(!String::from_utf8_lossy(&waited.stdout).contains("can be stopped"), "{waited:?}");
+    import(30..40);
+    assert!(feed().is_superset(&(20..40).collect()));
+    run("backup later --since full");
+    run("restore later --bucket f --as copy");
+    assert_eq!(export(&dev, "copy").len(), 40);
+    assert_eq!(export(&dev, "copy"), export(&dev, "f"));
 }
 
 #[test]

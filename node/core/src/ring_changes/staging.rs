@@ -356,7 +356,8 @@ fn check_all_shards_have_joined(cx: &Cx<'_>, staged: &StagedChanges) -> Result<(
     Err(invalid_argument_error(format!("{name} runs fewer than {shards} shards"))
         .with_outcome_text("; nothing was staged")
         .with_advice(&format!(
-            "Set `shards = {shards}` in the configuration of {name}, restart it, and try again"
+            "Set `shards = {shards}` in the configuration of {name}, and restart it. If you have just done so, \
+             try again in ten seconds"
         )))
 }
 

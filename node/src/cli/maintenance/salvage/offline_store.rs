@@ -385,3 +385,20 @@ fn to_quarantine_row(
     }
     row
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn data_directory_with_shards_offers_the_stores_of_all() {
+        let data = tempfile::tempdir().unwrap();
+        let add = |store| {
+            std::fs::create_dir_all(data.path().join(store)).unwrap();
+            find_only_store(data.path()).map_err(|failure| failure.message)
+        };
+        assert_eq!(add("engine"), Ok(data.path().join("engine")));
+        assert!(add("shard-1/engine").unwrap_err().ends_with("shard-1/engine"));
+        assert!(add("shard-1/engine.refused-1").unwrap_err().ends_with("shard-1/engine.refused-1"));
+    }
+}
