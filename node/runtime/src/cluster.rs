@@ -41,7 +41,6 @@ use crate::{
         outbox::Outbox,
     },
     message::{Message, Overwrite, RpcId},
-    progress_meter::token_to_millionths,
 };
 
 pub(crate) mod address_book;
@@ -503,14 +502,6 @@ impl Cluster {
             }
             self.addresses.announced_address(node)
         })
-    }
-
-    /// Returns the part of this shard's tokens that a scan has passed at `token`, in millionths.
-    pub fn millionths_scanned(&self, token: u64) -> u32 {
-        let shard = self.ring.member(self.me).map_or(0, |me| me.shard.get());
-        let scaled = u128::from(token) * u128::from(self.ring.shards().get());
-        let within = scaled.saturating_sub(u128::from(shard) << u64::BITS);
-        token_to_millionths(within.try_into().unwrap_or(u64::MAX))
     }
 
     /// Returns the name of a member's whole node, which is what operators see.

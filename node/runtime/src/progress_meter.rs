@@ -8,6 +8,8 @@ use std::time::Duration;
 use quorate_gossip::Instant;
 use quorate_wire::JobProgress;
 
+use crate::cluster::Cluster;
+
 /// The rate is an average over one to two of these intervals.
 const RATE_WINDOW: Duration = Duration::from_secs(15);
 /// After this time without a step, the earlier rate no longer predicts the time left.
@@ -78,6 +80,14 @@ impl ProgressMeter {
 /// Returns the fraction of the token space below `token`, in millionths.
 pub fn token_to_millionths(token: u64) -> u32 {
     u32::try_from((u128::from(token) * u128::from(MILLION)) >> u64::BITS).unwrap_or(MILLION)
+}
+
+/// Returns the part of this shard's tokens that a scan has passed at `token`, in millionths.
+pub fn millionths_scanned(cluster: &Cluster, token: u64) -> u32 {
+    let shard = cluster.ring.member(cluster.me).map_or(0, |me| me.shard.get());
+    let scaled = u128::from(token) * u128::from(cluster.ring.shards().get());
+    let within = scaled.saturating_sub(u128::from(shard) << u64::BITS);
+    token_to_millionths(within.try_into().unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]

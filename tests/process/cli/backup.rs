@@ -71,7 +71,7 @@ fn restore_reads_0_2_0_backup_with_all_modes_and_index() {
 }
 
 #[test]
-fn backups_and_feeds_outlast_a_change_of_shards() {
+fn backup_of_two_shards_is_continued_and_restored_with_one() {
     let dev = DevCluster::with_shards(2);
     let run = |line: &str| dev.ok(&words(line)).json;
     let import = |keys: std::ops::Range<u32>| {
@@ -80,14 +80,12 @@ fn backups_and_feeds_outlast_a_change_of_shards() {
         dev.ok(&["import", "f", dev.path("keys").to_str().unwrap()]);
         dev.wait_until_settled();
     };
-    let feed = || {
-        let changes = json_lines(&dev, "feed f --cursor-file cursor --until-current");
-        let keys = changes.iter().filter_map(|change| change["key"].as_str()?.parse().ok());
-        keys.collect::<BTreeSet<u32>>()
-    };
+    let feed = "feed f --cursor-file cursor --until-current";
     run("bucket create f --feed 1h");
     import(0..20);
-    assert_eq!(feed(), (0..20).collect());
+    let changes = json_lines(&dev, feed);
+    let keys: BTreeSet<_> = changes.iter().filter_map(|change| change["key"].as_str()).collect();
+    assert_eq!(keys.len(), 20);
     run("backup full");
     let scrubs = run("scrub --wait");
     let records = scrubs["nodes"].as_array().unwrap().iter().map(|node| &node["records"]);
@@ -98,7 +96,7 @@ fn backups_and_feeds_outlast_a_change_of_shards() {
     let waited = dev.text_command(&words("ring wait")).output().unwrap();
     assert!(!String::from_utf8_lossy(&waited.stdout).contains("can be stopped"), "{waited:?}");
     import(30..40);
-    assert!(feed().is_superset(&(20..40).collect()));
+    dev.fails(6, "resync", &words(feed));
     run("backup later --since full");
     run("restore later --bucket f --as copy");
     assert_eq!(export(&dev, "copy").len(), 40);

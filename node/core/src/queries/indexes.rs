@@ -39,7 +39,7 @@ use quorate_runtime::{
         BLOCKED_MAINTENANCE_BACKOFF, DerivedTable, MaintenanceTrigger, NextMaintenanceStep,
     },
     effect::observability_event::Event,
-    progress_meter::ProgressMeter,
+    progress_meter::{ProgressMeter, millionths_scanned},
     replica::{Job, JobRequester, LocalRecord, PendingRecordWrite, PriorState},
 };
 use quorate_wire::{IndexBuild, IndexInfo, JobProgress};
@@ -273,7 +273,7 @@ impl IndexBuildState {
         let meter = ProgressMeter::new(
             cx.now.mono,
             bytes,
-            cx.cluster.millionths_scanned(token_of_store_key(&from)),
+            millionths_scanned(cx.cluster, token_of_store_key(&from)),
         );
         let is_next = |index: &&IndexInfo| match cursor {
             Some(cursor) => cursor.indexes.contains(&index.id),
@@ -383,7 +383,7 @@ impl IndexBuildState {
             build.meter.record_progress(
                 cx.now.mono,
                 value.len() as u64,
-                cx.cluster.millionths_scanned(key.token),
+                millionths_scanned(cx.cluster, key.token),
             );
             let entries = state.index_entries(&key, &build.indexes, None);
             bytes += entries.iter().map(Bytes::len).sum::<usize>();

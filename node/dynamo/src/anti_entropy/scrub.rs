@@ -21,7 +21,7 @@ use quorate_runtime::{
     context::Cx,
     effect::{node_io::ClockReading, observability_event::Event, outbox::AfterPersistAction},
     message::maintenance::ScrubProgress,
-    progress_meter::{ProgressMeter, token_to_millionths},
+    progress_meter::{ProgressMeter, millionths_scanned, token_to_millionths},
     replica::{Job, JobRequester, JobResult, LocalRecord, Rejection},
 };
 use quorate_wire::JobProgress;
@@ -232,7 +232,7 @@ impl Scrub {
         };
         let now = cx.now.mono;
         let tokens = next_token.saturating_sub(std::mem::replace(&mut pass.next_token, next_token));
-        self.meter.record_progress(now, bytes as u64, cx.cluster.millionths_scanned(next_token));
+        self.meter.record_progress(now, bytes as u64, millionths_scanned(cx.cluster, next_token));
         if !self.is_operator_pass_running() {
             self.next_page_at = self.next_page_at.max(now + pause_after_page(cx, tokens, bytes));
         }
