@@ -10,7 +10,10 @@ use std::collections::BTreeMap;
 use quorate_ring::{Phase, Shard};
 
 pub use self::{
-    merge::{into_node_names, merge_progress, merge_rows, node_names, node_of, rename_to_node},
+    merge::{
+        check_is_whole_node, into_node_names, merge_progress, merge_rows, node_names, node_of,
+        rename_to_node,
+    },
     status::{ClusterReport, NodeReport, ShardReport},
 };
 use crate::ring::{PlanNode, RingPlan, RingStatus, TransferRow};

@@ -7,12 +7,30 @@ use std::{
 
 use quorate_ring::Shard;
 
-use crate::job_progress::JobProgress;
+use crate::{
+    error::{ErrorBody, ErrorCode},
+    job_progress::JobProgress,
+};
 
 /// Returns the name of a member's node: `db1` for `db1/3`.
 #[must_use]
 pub fn node_of(member: &str) -> &str {
     Shard::split_member_name(member).0
+}
+
+/// Checks a name in a request that applies only to whole nodes.
+///
+/// # Errors
+///
+/// If it is the name of a further shard, such as `db1/3`.
+pub fn check_is_whole_node(name: &str) -> Result<(), ErrorBody> {
+    let node = node_of(name);
+    if node == name {
+        return Ok(());
+    }
+    let message = format!("{name} is a shard, but this applies only to whole nodes");
+    let error = ErrorBody::new(ErrorCode::InvalidArgument, message).not_applied();
+    Err(error.with_advice(&format!("Name the node, {node}")))
 }
 
 /// Replaces a member's name by that of its node.

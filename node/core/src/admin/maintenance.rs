@@ -30,12 +30,12 @@ use quorate_runtime::{
 use quorate_wire::{
     CompactionStatus, ErrorBody, ErrorCode, LossReport, MaintenanceReply, MaintenanceRequest,
     Response, ScrubStatus, WithTimeout,
-    by_node::{merge_progress, merge_rows, node_of},
+    by_node::{check_is_whole_node, merge_progress, merge_rows, node_of},
     traffic_reports::SLOW_REQUESTS_MAX,
 };
 
 use self::verify::VerifyOp;
-use crate::{admin::status, ring_changes::staging::check_is_whole_node};
+use crate::admin::status;
 
 /// Starts the operation that serves a maintenance request.
 pub(crate) fn start_maintenance_request(
@@ -188,7 +188,8 @@ fn call_shards<C: RpcRequest + Clone>(
         let silent = responses.pending_nodes().next().filter(|_| !replies.is_empty());
         let Some(reply) = responses.is_complete().then(|| report(cx, replies)).flatten() else {
             let name = cx.cluster.node_name(silent.unwrap_or(first));
-            let message = format!("{name} is not responding; try again");
+            let others = silent.map_or("", |_| ", but the node's other shards have done as asked");
+            let message = format!("{name} is not responding{others}; try again");
             return Response::Error(ErrorBody::new(ErrorCode::Unavailable, message));
         };
         Response::Maintenance(reply)

@@ -23,7 +23,7 @@ use quorate_runtime::{
     message::{RpcId, ring_change::RingMessage},
     operation_table::Operations,
 };
-use quorate_wire::{ErrorBody, ErrorCode, RingStatus, StagedChange, by_node::node_of};
+use quorate_wire::{ErrorBody, ErrorCode, RingStatus, StagedChange, by_node::check_is_whole_node};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
@@ -302,17 +302,6 @@ fn inherit_zone_and_weight(cx: &Cx<'_>, old: &str, mut new: Member) -> Member {
     new
 }
 
-/// Fails if `name` is that of a further shard, such as `db1/3`.
-pub(crate) fn check_is_whole_node(name: &str) -> Result<(), ErrorBody> {
-    let node = node_of(name);
-    if node == name {
-        return Ok(());
-    }
-    Err(invalid_argument_error(format!("{name} is a shard, but this applies only to whole nodes"))
-        .not_applied()
-        .with_advice(&format!("Name the node, {node}")))
-}
-
 fn check_names_whole_nodes(change: &StagedChange) -> Result<(), ErrorBody> {
     match change {
         StagedChange::Join { nodes, .. } => nodes.iter().try_for_each(|it| check_is_whole_node(it)),
@@ -356,8 +345,8 @@ fn check_all_shards_have_joined(cx: &Cx<'_>, staged: &StagedChanges) -> Result<(
     Err(invalid_argument_error(format!("{name} runs fewer than {shards} shards"))
         .with_outcome_text("; nothing was staged")
         .with_advice(&format!(
-            "Set `shards = {shards}` in the configuration of {name}, and restart it. If you have just done so, \
-             try again in ten seconds"
+            "Set `shards = {shards}` in the configuration of {name}, and restart it. If you have just \
+             done so, try again in ten seconds"
         )))
 }
 

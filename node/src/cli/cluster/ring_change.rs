@@ -15,7 +15,8 @@ use quorate_server::view::{
     text_formats::{format_progress, format_size},
 };
 use quorate_wire::{
-    Limit, RingPlan, RingRequest, RingStatus, StagedChange, TransferRow, by_node::ClusterReport,
+    Limit, RingPlan, RingRequest, RingStatus, StagedChange, TransferRow,
+    by_node::{ClusterReport, node_of},
 };
 use serde_json::{Value, json};
 
@@ -492,7 +493,13 @@ pub(crate) async fn wait_until_stable(
             if out.format() == OutputFormat::Table
                 && let Ok(cluster) = client.admin().status().await
             {
-                let running = ClusterReport::new(cluster, None).departed.into_iter();
+                let ClusterReport { by_shard, departed, ring_shards, .. } =
+                    ClusterReport::new(cluster, None);
+                let stays = |name: &str| departed.iter().all(|node| node.name != node_of(name));
+                if by_shard.departed.iter().any(|shard| stays(&shard.name)) {
+                    lines.push(format!("the setting `shards` can be lowered to {ring_shards} now"));
+                }
+                let running = departed.iter();
                 lines.extend(running.map(|node| format!("{} can be stopped now", node.name)));
             }
             return out.print(TransfersView::new(&status), || lines);
