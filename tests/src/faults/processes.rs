@@ -39,7 +39,7 @@ impl World {
         // Simulate join requests by giving node 0 the list of pending members; gossip informs the others.
         // Dead nodes do not repeat their request, but initial members stay listed. With only two neighbours
         // gossip is slow, so all nodes get the list, as if from the admitting member's broadcast.
-        // So do shards: each asks all seeds in turn, and the neighbours of node 0 may all be outside the ring.
+        // So do shards: each asks all seeds in turn, and node 0's neighbours may all be outside the ring.
         let knows_pending =
             node == 0 || self.options.neighbour_rings == 1 || self.options.has_shards();
         let is_listed = |member: &&Member| {

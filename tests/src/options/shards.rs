@@ -67,7 +67,7 @@ impl Options {
         options
     }
 
-    /// Lets a node die permanently in half of the runs, because only its removal shows that all its shards go.
+    /// Lets a node die permanently in half of the runs. Only its removal shows that all its shards go.
     fn maybe_lose_sharded_node(&mut self) -> bool {
         let mut rng = Rng::new(self.seed, 0x5d1e);
         let dies = self.nodes >= 3 && !self.classes.stranded_retries && rng.chance(500_000);

@@ -129,8 +129,8 @@ impl Cluster {
         out: &mut Outbox,
         member: &Member,
     ) -> Result<(), ErrorBody> {
-        // A member's spare shard asks whenever it runs. If it has left the ring, it does not ask to return, and
-        // nothing must wait for it once it is stopped.
+        // A member's spare shard asks whenever it runs. If it has left the ring, it does not ask to return,
+        // and nothing must wait for it once it is stopped.
         let has_left = self.ring.member(member.id_of_shard(Shard::FIRST)).is_some()
             && self.pending_members.get(&member.id).is_some_and(|known| known.has_left);
         if let Some(known) = self.pending_members.get_mut(&member.id)
