@@ -100,3 +100,18 @@ fn invalid_certificate_is_critical_only_if_peers_reject_it() {
     });
     wait_for_condition(&dev, 1, "certificate_revoked", false);
 }
+
+#[test]
+#[ignore = "second tier"]
+fn forwarded_requests_are_counted() {
+    let dev = DevCluster::start();
+    let forwarded = || HttpClient::new(&dev, 2).metrics()["quorate_requests_forwarded_total"];
+    let mut clients = [1, 2].map(|number| RedisClient::open_ready(&dev, number));
+    assert!(forwarded() < 1.0);
+    // The second node prefers the first one, which has proposed the key's last write.
+    let mut keys = 0..u32::MAX;
+    wait_until("a write is forwarded", || {
+        let set = format!("SET k{} v", keys.next().unwrap());
+        clients.iter_mut().all(|client| client.call(&set) == "+OK") && forwarded() >= 1.0
+    });
+}

@@ -48,6 +48,21 @@ fn dev_cuts_accumulate_and_new_node_joins_largest_side() {
 }
 
 #[test]
+#[ignore = "second tier"]
+fn dev_cut_separates_all_shards_of_a_node() {
+    let dev = DevCluster::with_options(2, &["--shards", "2"]);
+    let keys = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    for key in keys {
+        dev.ok(&["put", "default", key, "v"]);
+    }
+    dev.ok(&["dev", "cut", "n2"]);
+    for key in keys {
+        let put = dev.run(&["put", "default", key, "v", "--timeout", "1s"]);
+        assert!(matches!(put.exit, 4 | 5), "{key}: {}", put.json);
+    }
+}
+
+#[test]
 fn dev_cut_requires_loopback_address_and_cut_file() {
     let dev = DevCluster::start();
     dev.node("stop", 1);

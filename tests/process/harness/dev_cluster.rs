@@ -104,7 +104,8 @@ impl DevCluster {
         dev
     }
 
-    fn with_options(nodes: u16, options: &[&str]) -> Self {
+    /// Starts `nodes` nodes with further options of `quorate dev`, and waits until they are ready.
+    pub fn with_options(nodes: u16, options: &[&str]) -> Self {
         let dev = Self::unstarted();
         let mut up = dev.dev_command(&["--detach", "--nodes", &nodes.to_string()]);
         up.args(options).stdin(dev.watchdog.as_ref().unwrap().keep_alive_stdin());
