@@ -192,7 +192,9 @@ impl NodeStartup<'_> {
         };
         let mut membership = MembershipFile::read(&config, self.cluster_id());
         if shard != Shard::FIRST {
-            joiner.seed_addresses.insert(0, self.node.address.clone());
+            // The first shard is always there to ask, but can admit nobody while its node is new itself.
+            let position = if membership.exists() { 0 } else { joiner.seed_addresses.len() };
+            joiner.seed_addresses.insert(position, self.node.address.clone());
         } else if !membership.exists() {
             joiner.check_reachable_from_seeds()?;
         }
