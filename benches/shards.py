@@ -23,6 +23,8 @@ from local import CONFLICT, Cluster, launcher
 
 NODES = (1, 2, 3)
 CLIENTS_PER_SHARD = 64
+# A write to a strong key costs two to three times as much. With more clients, requests would queue until they time out.
+STRONG_WRITERS_PER_SHARD = 16
 RECORDS = 5000
 PERIOD_US = 20_000
 # The first second has no caps, because its report is the first sign that the load has begun.
@@ -170,9 +172,10 @@ class Side:
         if protocol != "quic":
             port = cluster.http_port if protocol == "http" else cluster.redis_port
             target = f"{protocol}://:{cluster.token}@" + ",".join(f"127.0.0.1:{port(node)}" for node in NODES)
+        clients = STRONG_WRITERS_PER_SHARD if (protocol, workload) == ROWS["Redis SET"] else CLIENTS_PER_SHARD
         line = (
             f"run --target {target} --bucket {protocol} --workload {workload} --records {RECORDS} --key-dist uniform "
-            f"--clients {CLIENTS_PER_SHARD * self.shards * len(NODES)} {timing}"
+            f"--clients {clients * self.shards * len(NODES)} {timing}"
         )
         return [self.options.bench, *line.split()]
 
@@ -293,7 +296,8 @@ def main():
     targets, problems = [], []
     with ExitStack() as cleanup:
         one, many = Side(options, 1, f"{cgroup}-a", cleanup), Side(options, options.shards, f"{cgroup}-b", cleanup)
-        print(f"Each shard has {options.cap} cores and {CLIENTS_PER_SHARD} clients. Medians and ranges of the rounds:")
+        print(f"Each shard has {options.cap} cores and {CLIENTS_PER_SHARD} clients ({STRONG_WRITERS_PER_SHARD} for SET).")
+        print("Medians and ranges of the rounds:")
         print(f"{'1 shard':>52}{f'{options.shards} shards':>26}{'ratio':>7}", flush=True)
         for name, load in ROWS.items():
             rounds = {one: [], many: []}
