@@ -39,6 +39,7 @@ use quorate_runtime::{
     cluster::key_owners::QuorumSiteScope,
     context::Cx,
     effect::internal_message::{LocalWorkResult, RepairFailure, RepairOutcome},
+    effect::observability_event::Event,
     operation_table::{
         ExclusiveKeyRole, Input, Operation, OperationFlags, Reply, StepOutcome, WatchedGcSlots,
         cancelled_error,
@@ -210,7 +211,10 @@ impl ReadOp {
                 let result = self.coordinator.local_response(cx, local);
                 self.on_response(cx, me, result)
             }
-            JobResult::Rejected(_) if matches!(self.phase, ReadPhase::Gathering(_)) => {
+            JobResult::Rejected(why) if matches!(self.phase, ReadPhase::Gathering(_)) => {
+                if let Rejection::Limit(limit) = why {
+                    cx.out.emit_event(Event::Rejected { limit });
+                }
                 self.on_response(cx, me, FetchResult::Failed)
             }
             JobResult::Rejected(rejection) => {

@@ -100,10 +100,13 @@ impl World {
     /// Passes three of four requests for a key to that key's shard of their node, as a front end does. The
     /// others show that a misrouted request is only slower.
     pub(crate) fn route_to_shard(&self, attempt: &mut Attempt) {
-        // A queue of Redis commands belongs to one shard, and a bulk load has noted its target's epoch.
+        // A queue of Redis commands belongs to one shard. The other two have noted their target's epoch.
         if self.options.shards.routes_by_key
             && !attempt.serial.is_multiple_of(4)
-            && !matches!(attempt.call, Call::RedisQueue(..) | Call::BulkLoad(..))
+            && !matches!(
+                attempt.call,
+                Call::RedisQueue(..) | Call::BulkLoad(..) | Call::FencingToken(_)
+            )
             && let Some(token) = token_of(&attempt.request)
         {
             let shard = self.rings.newest().ring.shards().shard_of_token(token);
