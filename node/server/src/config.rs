@@ -11,7 +11,7 @@ mod engine;
 pub(crate) mod error;
 pub(crate) mod files;
 mod redis;
-mod shards;
+pub mod shards;
 mod units;
 
 use std::{
@@ -34,7 +34,6 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     engine::EngineSetting,
     redis::{MultiKeyTransactionPolicy, PipelineOrdering},
-    shards::shard_directory,
     units::{DurationSetting, SizeSetting},
 };
 

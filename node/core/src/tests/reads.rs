@@ -415,6 +415,18 @@ fn read_is_not_resubmitted_to_slow_local_disk() {
 }
 
 #[test]
+fn read_that_a_full_key_queue_rejects_is_reported() {
+    let mut fixture = Fixture::new(1);
+    fixture.node.shared.cluster.limits.key_queue_max = 1;
+    fixture.holds_reads = true;
+    fixture.hold_disk_completions();
+    let gets = [(); 3].map(|()| fixture.get("cart", 1));
+    assert_eq!(fixture.error_code(gets[2]), "unavailable");
+    let is_report = |event: &Event| matches!(event, Event::Rejected { limit: Limit::KeyQueue });
+    assert!(fixture.events.iter().any(is_report));
+}
+
+#[test]
 fn slow_fallback_read_does_not_change_hedge_delay() {
     let mut fixture = Fixture::new(5);
     let key = fixture.find_owned_or_unowned_key(true);

@@ -28,7 +28,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::bootstrap::{adopt_join_response, check_initial_members};
 use crate::{
-    config::{NodeConfig, error::ServeError, files::write_durably, shard_directory},
+    config::{NodeConfig, error::ServeError, files::write_durably, shards::shard_directory},
     host::split_brain::{BootstrapInfo, EarlierClusterClaim, SelfEvictionReason},
     quic::join::Joiner,
     simulated_network::partition::PartitionSimulator,
