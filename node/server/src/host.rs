@@ -50,7 +50,7 @@ use quorate_client::tls::{Alpn, CertificateExpiry, Credentials, TlsError};
 use quorate_core::node::Node;
 use quorate_gossip::Instant;
 use quorate_model::storage::{Command, CompactionProgress, Completion};
-use quorate_ring::{ClusterConfig, Member, NodeId, Phase, Shard};
+use quorate_ring::{ClusterConfig, Member, NodeId, Phase};
 use quorate_runtime::{
     cluster::authorization::AccessTable,
     effect::{
@@ -663,16 +663,6 @@ impl Host {
         while completions.recv_many(&mut groups, COMMIT_RESULTS_PER_CALL_MAX).await != 0 {
             self.on_store_completions(groups.drain(..).flatten());
         }
-    }
-
-    /// The addresses of the other nodes. `None` if the list is empty, but possibly out of date.
-    pub(super) fn peer_addresses(&self) -> Option<Vec<String>> {
-        let inner = self.lock_state();
-        let view = inner.node.state_view();
-        let nodes = view.members().into_iter().filter(|member| member.shard == Shard::FIRST);
-        let others = nodes.filter(|node| node.name != self.node_name());
-        let others: Vec<_> = others.map(|member| member.address).collect();
-        (!others.is_empty() || view.is_ready() && !view.is_rebuilding()).then_some(others)
     }
 
     /// Starts a compaction if one is due, and returns the state of the disk. Blocks while the disk hangs.

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use quorate_ring::{Member, NodeId, RingEpoch};
+use quorate_ring::{Member, NodeId, RingEpoch, Shard};
 use quorate_runtime::cluster::pending_members::JoinResponse;
 use quorate_wire::{ErrorBody, ErrorCode};
 
@@ -17,6 +17,16 @@ impl Host {
     /// Returns the outgoing connection to a peer.
     pub(crate) fn find_peer_link(&self, node: NodeId) -> Option<Arc<Link>> {
         self.lock_state().links.get(&node).cloned()
+    }
+
+    /// The addresses of the other nodes. `None` if the list is empty, but possibly out of date.
+    pub(crate) fn peer_addresses(&self) -> Option<Vec<String>> {
+        let inner = self.lock_state();
+        let view = inner.node.state_view();
+        let nodes = view.members().into_iter().filter(|member| member.shard == Shard::FIRST);
+        let others = nodes.filter(|node| node.name != self.node_name());
+        let others: Vec<_> = others.map(|member| member.address).collect();
+        (!others.is_empty() || view.is_ready() && !view.is_rebuilding()).then_some(others)
     }
 
     /// Handles a join request. `unopenable` is the sender's error message if its store is corrupt.
