@@ -44,7 +44,7 @@ def overview(run):
         rows += [["Other data", f"{run.live_keys:,} live keys at the end, of {used:,} that were used"]]
     if run.load_ended:
         rows += [["Final healthy period", clock(run.load_ended - run.faults_ended)]]
-    return table(["Run", ""], rows + [["Node without restarts", run.faults.survivor]])
+    return table(["Run", ""], rows + [["Node that no fault kills", run.faults.survivor]])
 
 
 def faults(run):
