@@ -11,7 +11,7 @@
 # its UDP buffers, so copy ../30-quorate.conf to /etc/sysctl.d on the host, and run `sysctl --system`.
 
 x-node: &node
-  image: quorate:0.5.0
+  image: quorate:0.6.0
   restart: unless-stopped
   stop_grace_period: 30s
 
