@@ -174,7 +174,8 @@ impl ClusterConfig {
         Ok(())
     }
 
-    /// Returns the next configuration, which begins a ring change to `ring` in phase `Moving`.
+    /// Returns the next configuration, which begins a ring change to `ring` in phase `Moving`. The ring gets
+    /// that configuration's epoch, so that it differs from the ring of an aborted attempt at the same change.
     #[must_use]
     pub fn begin_ring_change(
         &self,
@@ -191,14 +192,15 @@ impl ClusterConfig {
         joining_or_leaving
             .retain(|voter| old.member(voter.node).is_none() || ring.member(voter.node).is_none());
         joining_or_leaving.sort_unstable();
+        let next = self.next_epoch_config(Phase::Moving, note);
         self.update_removal_history(Self {
             base_epoch: self.epoch,
             voters: voters_of(&old),
             joining_or_leaving,
-            ring,
+            ring: Ring { epoch: next.epoch, ..ring },
             old_ring: Some(old),
             dead,
-            ..self.next_epoch_config(Phase::Moving, note)
+            ..next
         })
     }
 

@@ -4,7 +4,7 @@
 //! site, a partition has an ordered *preference list*, whose first N nodes store its keys. The module
 //! `rebalance` adapts these lists so that a membership change moves few partitions.
 //!
-//! A ring is immutable. Its successor has the next epoch and contains its hash. Nodes that compute
+//! A ring is immutable. Its successor has a higher epoch and contains its hash. Nodes that compute
 //! a ring from the same arguments get the same bytes.
 //!
 //! The node, not this module, decides which ring is current, agrees on the next one and moves the data.

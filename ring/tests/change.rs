@@ -130,6 +130,7 @@ fn ring_change_phases_chain_hashes_and_switch_read_ring() {
     assert_eq!(moving.write_only_ring(), Some(next.with_epoch(moving.epoch)));
     assert_eq!(switched.ring_for_reads(), next.with_epoch(switched.epoch));
     assert_eq!(aborted.ring, stable.ring);
+    assert_ne!(aborted.begin_ring_change(next, Vec::new(), String::new(), uuid).ring, moving.ring);
     assert_eq!(switched.abort_ring_change(uuid), None);
     assert_eq!(settled.phase, Phase::Stable);
     for config in [&stable, &moving, &switched, &settled, &aborted] {

@@ -61,6 +61,14 @@ fn lost_log_tails_are_refilled_during_stuck_ring_change() {
         assert_eq!(config.phase, Phase::Moving);
         assert!(before < config.base_epoch, "promises may be lost");
     }
+    // To a joiner that misses several epochs, a higher base epoch could also mean another ring change.
+    fixture.cluster.world.crash(joiner, None);
+    for node in [fixture.replicas[1], fixture.replicas[2]] {
+        fixture.lose_log_tail(node);
+        fixture.cluster.wait(10_000);
+    }
+    fixture.cluster.world.start(joiner);
+    fixture.cluster.wait(3_000);
     fixture.cluster.world.resume_reads(stuck);
     fixture.cluster.world.start(stuck);
     fixture.cluster.wait_until_settled();
