@@ -153,7 +153,7 @@ fn release_notes_list_current_release_and_format_versions() {
         let source = std::fs::read_to_string(workspace.join(file.trim_matches('`'))).unwrap();
         let defined = source.lines().any(|line| {
             let is_constant = line.contains("FORMAT: u") || line.contains("VERSION: u");
-            is_constant && line.ends_with(&format!(" = {version};"))
+            is_constant && !line.contains("OLDEST") && line.ends_with(&format!(" = {version};"))
         });
         assert!(defined, "{what}: {file} has another version than {version}");
     }
