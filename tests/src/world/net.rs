@@ -92,7 +92,7 @@ pub struct Network {
     links: Vec<Link>,
     options: NetOptions,
     rng: Rng,
-    /// When the extra delay of the last late message or client request ends.
+    /// When the extra delay of the last late, held-back or slowed message or client request ends.
     pub(crate) late_until: u64,
     /// Counts of the messages that were sent, lost, delayed and so on.
     pub counts: NetCounts,
@@ -175,7 +175,12 @@ impl Network {
         counts.stalled += u64::from(now < link.stalled_until);
         link.free_at = link.free_at.max(now) + takes;
         let delay = delay * link.latency_factor * link.slowdown + tail + link.site_delay;
-        let at = link.free_at.max(link.stalled_until) + delay;
+        let leaves_at = link.free_at.max(link.stalled_until);
+        let at = leaves_at + delay;
+        // Healing the link does not speed up the messages that are already on their way.
+        if now < leaves_at || link.slowdown > 1 {
+            self.late_until = self.late_until.max(at);
+        }
         if now + CONGESTION_THRESHOLD < link.free_at {
             link.record(LinkFault::Congestion, at);
         }
@@ -330,6 +335,23 @@ mod tests {
         net.stall(0, 1, 1_000_000_000);
         assert!(net.send(5, 0, 1, 9).first.is_some_and(|at| at > 1_000_000_000));
         assert!(net.send(5, 1, 0, 9).first.is_some_and(|at| at < 1_000_000_000));
+    }
+
+    #[test]
+    fn held_back_queued_and_slowed_messages_are_remembered_after_healing() {
+        let faults: [fn(&mut Network); 3] = [
+            |net| net.stall(0, 1, 20_000_000_000),
+            |net| net.options.time_per_message = 3_000_000_000,
+            |net| net.slow_down(Some(0), 100_000),
+        ];
+        for fault in faults {
+            let mut net = Network::new(2, Options::fault_free(1).net, 1);
+            fault(&mut net);
+            let arrival = net.send(5, 0, 1, 9).first;
+            net.heal();
+            assert!(net.send(6, 1, 0, 9).first.is_some());
+            assert_eq!(Some(net.late_until), arrival);
+        }
     }
 
     #[test]
