@@ -194,6 +194,32 @@ fn partitioned_site_serves_after_full_restart() {
     }
 }
 
+/// Its peers cannot tell such a node from one with an old copy of its directory, which holds purged values.
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn node_that_missed_rebuild_counts_only_once_cluster_majority_has_registered_it() {
+    let mut cluster = two_sites();
+    let (op, _) = cluster.put(EU, 0, None);
+    cluster.wait(1_000);
+    cluster.world.crash(EU + 1, None);
+    let copy = cluster.world.processes[US].disk.snapshot();
+    cluster.world.replace_directory(US, None, copy);
+    cluster.world.processes[US].disk.set_store_aside();
+    cluster.world.start(US);
+    cluster.wait(10_000);
+    cluster.world.cut_site(0, true, true);
+    cluster.world.start(EU + 1);
+    cluster.wait(4_000);
+    assert_eq!(cluster.get(EU, 0, 2).ops(), [op]);
+    cluster.world.crash(EU + 2, None);
+    cluster.wait(9_000);
+    assert_eq!(cluster.get(EU, 0, 2).code(), Some(ErrorCode::Unavailable));
+    cluster.world.cut_site(0, false, false);
+    cluster.wait(9_000);
+    assert_eq!(cluster.get(EU, 0, 2).ops(), [op]);
+    cluster.finish();
+}
+
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn session_read_falls_back_to_other_site() {

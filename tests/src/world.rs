@@ -490,6 +490,7 @@ impl World {
         self.observe_input(node, &input);
         if let Input::Message(from, message) = &input {
             self.record_overload_reply(node, *from, message);
+            self.record_stale_gc_epoch(node, message);
             self.record_received(node, *from, message);
         }
         let process = &mut self.processes[node];

@@ -82,6 +82,9 @@ pub struct Health {
     ring_changed_at: u64,
     /// For each node, when it adopted which cluster configuration.
     adoptions: Vec<BTreeMap<u64, Arc<ClusterConfig>>>,
+    /// By node and slot, when a peer last reported a GC epoch as stale while only its site had registered
+    /// the node.
+    stale_gc_epoch_at: BTreeMap<(usize, u8), u64>,
     /// The serial numbers of the requests that clients have cancelled.
     cancelled: BTreeSet<u64>,
     /// The messages of the justified rejections of each forwarded write, by request serial number.
@@ -125,6 +128,7 @@ impl Health {
             changed_at: 0,
             ring_changed_at: 0,
             adoptions: vec![BTreeMap::new(); nodes],
+            stale_gc_epoch_at: BTreeMap::new(),
             cancelled: BTreeSet::new(),
             rejections: BTreeMap::new(),
             streaks: BTreeMap::new(),

@@ -3,8 +3,12 @@
 //! A lost message or a full queue explains one rejection, but not a long series of rejections for one key. A
 //! success must therefore follow soon.
 
+use quorate_model::storage::gc_epochs::slot_of_token;
 use quorate_ring::{Phase, Token};
-use quorate_runtime::cluster::buckets::Catalogue;
+use quorate_runtime::{
+    cluster::buckets::Catalogue,
+    message::{Message, gc::GcMessage},
+};
 use quorate_wire::{Cause, Condition, ErrorBody, ErrorCode, Request};
 
 use super::{DETECTION_TIME, HealthLevel, SETTLE_TIME, TIMEOUT_MIN};
@@ -29,6 +33,9 @@ const LINKS_BLOCKED: &str =
     "late messages block the way to each majority of the owners for longer than the timeout";
 
 const LINK_CONGESTED: &str = "a link of the request is congested";
+
+pub(super) const MISSED_GC_EPOCH: &str =
+    "a node that only its site has registered may not adopt the key's GC epoch";
 
 /// Why a request may fail although enough nodes are healthy.
 #[derive(Clone, Copy, Debug)]
@@ -103,6 +110,8 @@ impl World {
             |other: usize| !options.has_default_limits() && limited_at[other] >= Some(since);
         Some(if let Some(cause) = self.persistent_network_cause(node, owners, &nodes, waiting) {
             cause
+        } else if self.cannot_adopt_gc_epoch(&nodes, waiting) {
+            Persistent(MISSED_GC_EPOCH)
         } else if is_changing
             && nodes.iter().any(|other| !serves(other) && self.may_have_owned(*other, waiting))
         {
@@ -115,6 +124,26 @@ impl World {
             Transient("a message is lost or late, and success follows soon")
         } else {
             return None;
+        })
+    }
+
+    /// Records a report that the GC epoch of `node` is stale, if only its site has registered it.
+    pub(crate) fn record_stale_gc_epoch(&mut self, node: usize, message: &Message) {
+        if let Message::Gc { body: GcMessage::StaleGcEpoch { slot, .. }, .. } = message
+            && self.processes[node].is_site_only
+        {
+            self.health.stale_gc_epoch_at.insert((node, *slot), self.now);
+        }
+    }
+
+    /// Returns whether peers have rejected the GC epoch that one of `nodes` has for the key during a request,
+    /// while only its site had registered it. Its directory may be an old copy with purged values.
+    pub(super) fn cannot_adopt_gc_epoch(&self, nodes: &[usize], waiting: &OpenRequest) -> bool {
+        let began = waiting.deadline.saturating_sub(waiting.attempt.timeout);
+        token_of(&waiting.attempt.request).is_some_and(|token| {
+            let slot = slot_of_token(token.get());
+            let reported_at = |node: &usize| self.health.stale_gc_epoch_at.get(&(*node, slot));
+            nodes.iter().filter_map(reported_at).any(|at| began <= *at)
         })
     }
 

@@ -6,7 +6,7 @@ use quorate_wire::{Limit, Request, Response};
 
 use super::{
     HealthLevel, JUST_RECOVERED, SETTLE_TIME, TIMEOUT_MIN,
-    failure_causes::{FailureCause, RequestRoute},
+    failure_causes::{FailureCause, MISSED_GC_EPOCH, RequestRoute},
 };
 use crate::{
     clients::workload::Call,
@@ -104,6 +104,8 @@ impl World {
             Persistent(OLDER_RING)
         } else if let Some(cause) = self.persistent_network_cause(node, &owners, &nodes, waiting) {
             cause
+        } else if self.cannot_adopt_gc_epoch(&nodes, waiting) {
+            Persistent(MISSED_GC_EPOCH)
         } else if budget < WRITE_HOPS * delay_max && is_late(LinkFault::Delay) {
             Persistent("late votes can outlast the timeout")
         } else if !is_prompt && self.has_unreliable_link(&nodes, since) {
