@@ -176,11 +176,13 @@ fn write_survives_hint_delivery_and_disk_loss_before_last_ack() {
     cluster.wait(900); // the forwards to all owners are lost
     cluster.world.pause(c);
     set_cut(&mut cluster, false);
-    cluster.wait(100);
+    // If the first replica acknowledged now, the coordinator would store a second hint.
+    cluster.world.network.set_cut(f, a, true);
+    cluster.wait(120);
     set_cut(&mut cluster, true); // no other node may take over
-    cluster.wait(170); // the next forward is lost too
+    cluster.wait(150); // the next forward is lost too
     cluster.world.network.set_cut(f, a, false);
-    cluster.wait(130);
+    cluster.wait(100);
     assert_eq!(hint_count(&cluster, f), 0, "the coordinator has delivered its hint");
     assert!(cluster.world.stored_record(b, KEY).is_some());
     cluster.world.replace_directory(b, None, DiskImage::default());

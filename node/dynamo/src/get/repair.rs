@@ -305,10 +305,10 @@ impl RepairPhase {
     }
 
     /// Ends a sloppy read whose result cannot be stored on enough replicas: their disks are full, or their
-    /// repairs are overdue while another replica is unreachable. Sloppy writes succeed in these states, so
-    /// their values must be readable too. The blocked replicas count as fallbacks, which tells the client
-    /// that a later read may return older data. Returns `None` if enough other replicas may still store the
-    /// result, or if the read needs a blocked replica for PR or to report "not found".
+    /// repairs are overdue while another replica is unreachable or full. Sloppy writes succeed in these
+    /// states, so their values must be readable too. The blocked replicas count as fallbacks, which tells the
+    /// client that a later read may return older data. Returns `None` if enough other replicas may still
+    /// store the result, or if the read needs a blocked replica for PR or to report "not found".
     pub(super) fn finish_if_blocked(
         &self,
         cx: &mut Cx<'_>,
@@ -320,16 +320,20 @@ impl RepairPhase {
             matches!(rejection, Some(RepairFailure::Limit(Limit::DiskFull)))
         };
         let is_overdue = read.timers.are_replicas_overdue(cx.now.mono)
-            && read.quorum.voters().any(|node| !cx.cluster.can_reach(node));
+            && read.quorum.voters().any(|node| !cx.cluster.can_reach(node) || is_full(node));
         let blocked: Vec<NodeId> = read
             .fetched_copies()
             .map(|(node, _)| node)
             .filter(|node| read.counts_as_replica(*node) && !up_to_date.contains(node))
             .filter(|node| is_overdue || is_full(*node))
             .collect();
-        let may_hold = |node| {
-            up_to_date.contains(&node) || !blocked.contains(&node) && cx.cluster.can_reach(node)
+        // The read may end before a failure is detected, so an overdue response also rules a node out.
+        let is_away = |node| {
+            !cx.cluster.can_reach(node)
+                || read.calls.response(node).is_none() && read.is_node_unavailable(cx, node)
         };
+        let may_hold =
+            |node| up_to_date.contains(&node) || !blocked.contains(&node) && !is_away(node);
         let is_primary = |node| read.counts_as_replica(node) && !blocked.contains(&node);
         let needs_primary = read.rules.must_prove_absence && !has_live_value(cx, merged);
         // If the other replicas meet the quorum, the response would still promise a monotonic read.

@@ -83,19 +83,28 @@ impl ReplicationPhase {
     /// Asks the next fallback after `holder` has rejected the hint, if the hint is still needed.
     pub(super) fn on_hint_rejected(&mut self, cx: &mut Cx<'_>, holder: NodeId) {
         self.pending.remove(holder);
-        if let Some(owner) = self.fallbacks.get(&holder).copied()
-            && !self.acks.has_hint_for_owner(owner)
-        {
+        let Some(&owner) = self.fallbacks.get(&holder) else {
+            return;
+        };
+        let limit = self.pending.get(owner).and_then(|copy| copy.limit);
+        let is_responsive =
+            self.acks.has_replica_ack(owner) || limit.is_some_and(is_transient_rejection);
+        if holder == cx.cluster.me && is_responsive {
+            // The coordinator took this owner's place before asking it. The owner gets a fallback only if it
+            // stops responding.
+            self.fallbacks.remove(&holder);
+        } else if !self.acks.has_hint_for_owner(owner) {
             self.send_to_next_fallback(cx, owner);
         }
     }
 
     /// If an unresponsive owner has no fallback, reuses one whose hint does not count, because its owner or
-    /// another fallback for that owner has acknowledged too.
+    /// another fallback for that owner has acknowledged too. This may be the coordinator, which then sends
+    /// the second hint to itself.
     fn reassign_unneeded_fallback(&mut self, cx: &mut Cx<'_>) {
         let is_spare = |&(holder, owner): &(NodeId, NodeId)| {
             // A fallback that has left the ring still delivers its old hint, but accepts no new hint.
-            let takes_hints = holder != cx.cluster.me && is_ring_member(&cx.cluster.config, holder);
+            let takes_hints = is_ring_member(&cx.cluster.config, holder);
             let has_twin =
                 self.acks.hint_holders().any(|other| other.0 != holder && other.1 == owner);
             takes_hints && (self.acks.has_replica_ack(owner) || has_twin)
