@@ -169,12 +169,13 @@ class Side:
 
     def command(self, protocol, workload, timing):
         cluster, target = self.cluster, "quorate"
+        bucket = "" if protocol == "redis" else f"--bucket {protocol}"
         if protocol != "quic":
             port = cluster.http_port if protocol == "http" else cluster.redis_port
             target = f"{protocol}://:{cluster.token}@" + ",".join(f"127.0.0.1:{port(node)}" for node in NODES)
         clients = STRONG_WRITERS_PER_SHARD if (protocol, workload) == ROWS["Redis SET"] else CLIENTS_PER_SHARD
         line = (
-            f"run --target {target} --bucket {protocol} --workload {workload} --records {RECORDS} --key-dist uniform "
+            f"run --target {target} {bucket} --workload {workload} --records {RECORDS} --key-dist uniform "
             f"--clients {clients * self.shards * len(NODES)} {timing}"
         )
         return [self.options.bench, *line.split()]
@@ -220,7 +221,7 @@ class Side:
         cores = (last[1] - first[1]) / (last[0] - first[0])
         return Round(
             rate=run["ops_per_second"],
-            cpu_us=1e6 * cores / run["ops_per_second"] if run["ops"] else math.inf,
+            cpu_us=1e6 * cores / run["ops_per_second"] if run["ops_per_second"] else math.inf,
             failed=sum(run["errors"].values()),
             forwarded=100 * forwarded / (requests - RECORDS),
             cap_used=100 * cores / sum(node.whole.cores for node in self.nodes),

@@ -17,6 +17,7 @@ use std::{fmt::Debug, future::Future, str::FromStr, time::Duration};
 use bytes::Bytes;
 use quorate_wire::{ErrorBody, ErrorCode, Mode};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::saved_records::SavedContext;
 
@@ -54,12 +55,14 @@ pub(crate) trait Driver: Debug + Send + Sync + 'static {
         _key: &str,
         _count: u8,
     ) -> impl Future<Output = Result<Vec<Bytes>, ErrorBody>> + Send {
-        async { Err(unsupported("workload e is supported only for quorate and etcd")) }
+        async {
+            Err(unsupported("workload e needs etcd, or the native protocol (--target quorate)"))
+        }
     }
 
     /// Adds one to a counter.
     fn increment(&self, _key: &str) -> impl Future<Output = Result<(), ErrorBody>> + Send {
-        async { Err(unsupported("workload counter is supported only for quorate")) }
+        async { Err(unsupported("workload counter needs the native protocol (--target quorate)")) }
     }
 
     /// Identifies what is measured, as far as the protocol reveals it.
@@ -80,6 +83,32 @@ fn unsupported(message: &str) -> ErrorBody {
 pub(crate) struct StoreIdentity {
     pub(crate) cluster: Option<String>,
     pub(crate) bucket_mode: Option<Mode>,
+    pub(crate) bucket_settings: Option<MeasuredSettings>,
+}
+
+/// The settings of a bucket that affect the results. The names are those of the HTTP API.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct MeasuredSettings {
+    n: u8,
+    r: u8,
+    w: u8,
+    pr: u8,
+    pw: u8,
+    sloppy: bool,
+    #[serde(default)]
+    sorted: bool,
+    pub(crate) ttl_ms: u64,
+}
+
+impl StoreIdentity {
+    /// Takes the bucket's settings as JSON, which is null if they are unknown.
+    pub(crate) fn new(cluster: Option<String>, bucket: &Value) -> Self {
+        Self {
+            cluster,
+            bucket_mode: Mode::deserialize(&bucket["mode"]).ok(),
+            bucket_settings: MeasuredSettings::deserialize(bucket).ok(),
+        }
+    }
 }
 
 /// The result of a read.

@@ -17,14 +17,15 @@ use crate::{
     fault::FaultEvent,
     options::{LoadSettings, MergeOptions},
     report::{IntervalSample, RunReport},
-    stats::{Contention, OpStats},
+    stats::{Contention, LateOps, OpStats},
 };
 
-/// The fields that must be equal in all runs. The bucket, the clients and the rate may differ.
-const SAME_FIELDS: [&str; 12] = [
+/// The fields that must be equal in all runs. The bucket's name, the clients and the rate may differ.
+const SAME_FIELDS: [&str; 13] = [
     "target",
     "cluster",
     "bucket_mode",
+    "bucket_settings",
     "workload",
     "shared_keys",
     "key_dist",
@@ -77,6 +78,8 @@ struct Run {
     not_started: u64,
     /// True if the run was asked to verify.
     verify: bool,
+    verification_error: Option<String>,
+    failures: Vec<String>,
     lost: u64,
     stale: u64,
     duplicated: u64,
@@ -95,6 +98,7 @@ struct Interval {
     errors: u64,
     stale: u64,
     histograms: Value,
+    finished_late: LateOps,
     #[serde(flatten)]
     contention: Contention,
 }
@@ -190,6 +194,7 @@ fn add_up(intervals: &[&Interval], start: f64) -> Option<IntervalSample> {
     for interval in intervals {
         stats.add_histograms(&interval.histograms)?;
         stats.contention.add(interval.contention);
+        stats.late.add(interval.finished_late);
         stats.stale += interval.stale;
         // An interval has only the number of errors. `add_totals` supplies their codes.
         *stats.errors.entry("".into()).or_default() += interval.errors;
@@ -217,6 +222,7 @@ fn add_totals(report: &mut RunReport, runs: &[Run]) {
         let delay = report.measured_from_unix - run.measured_from_unix;
         let events = run.events.iter().cloned();
         report.events.extend(events.map(|event| FaultEvent { at: event.at - delay, ..event }));
+        report.failures.extend_from_slice(&run.failures);
         report.generator_threads += run.generator_threads;
         report.generator_busy = report.generator_busy.max(run.generator_busy);
     }
@@ -226,11 +232,12 @@ fn add_totals(report: &mut RunReport, runs: &[Run]) {
     report.total.resurrected = sum(|run| run.resurrected);
     report.total.foreign = sum(|run| run.foreign_reads);
     report.not_started = sum(|run| run.not_started);
+    report.verification_error = runs.iter().find_map(|run| run.verification_error.clone());
     let lost = sum(|run| run.lost);
     let has_failed = lost > 0 || runs.iter().any(|run| run.verify && run.foreign_reads > 0);
     report.lost_writes = (has_failed || runs.iter().all(|run| run.verify)).then_some(lost);
     let cpu_us: f64 = runs.iter().map(|run| run.generator_cpu_us_per_op * run.ops as f64).sum();
-    let merged_share = report.total.ops() as f64 / sum(|run| run.ops).max(1) as f64;
+    let merged_share = report.total.ops_in_time() as f64 / sum(|run| run.ops).max(1) as f64;
     report.generator_cpu =
         Duration::try_from_secs_f64(merged_share * cpu_us / 1e6).unwrap_or_default();
 }
@@ -288,6 +295,36 @@ mod tests {
         let mut disturbed = results("--workload a", 0.0, 1, 1);
         (disturbed["verify"], disturbed["foreign_reads"]) = (true.into(), 1.into());
         assert!(!merge_two(disturbed, results("--workload a", 0.0, 2, 1)).unwrap().is_success());
+    }
+
+    #[test]
+    fn failed_run_fails_the_merged_run() {
+        for (field, value) in [("verification_error", json!("why")), ("failures", json!(["why"]))] {
+            let mut failed = results("--workload a", 0.0, 1, 1);
+            failed[field] = value;
+            let merged = merge_two(results("--workload a", 0.0, 2, 1), failed).unwrap();
+            assert!(!merged.is_success() && merged.json()["warnings"].to_string().contains("why"));
+        }
+    }
+
+    #[test]
+    fn late_operations_count_only_towards_latency() {
+        let mut late = results("--workload c", 0.0, 10, 1);
+        late["series"][3]["finished_late"]["get"] = 8.into();
+        let merged = merge_two(late, results("--workload c", 0.0, 20, 1)).unwrap();
+        assert_eq!((merged.total.get.len(), &merged.json()["ops_per_second"]), (120, &json!(28.0)));
+    }
+
+    #[test]
+    fn runs_on_buckets_with_different_quorums_are_not_merged() {
+        let [one, three] = [1, 3].map(|n| {
+            let bucket = quorate_client::admin::BucketInfo { n, ..<_>::default() };
+            let mut run = results("--workload a", 0.0, n.into(), 1);
+            run["bucket_settings"] =
+                json!(StoreIdentity::new(None, &json!(bucket)).bucket_settings);
+            run
+        });
+        assert!(merge_two(one, three).unwrap_err().contains("bucket_settings"));
     }
 
     #[test]

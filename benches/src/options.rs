@@ -39,8 +39,9 @@ pub(crate) struct BenchCli {
 pub(crate) enum BenchCommand {
     /// Run one workload.
     ///
-    /// Exits with status 1 if a value is lost, duplicated or resurrected, the run cannot be verified, a
-    /// fault fails, no rate meets --max-p99, a file cannot be written, or an internal error occurs.
+    /// Exits with status 1 if a value is lost, duplicated or resurrected, the run cannot be verified,
+    /// all gets or all puts fail, a fault fails, no rate meets --max-p99, a file cannot be written, or an
+    /// internal error occurs. A request that the store rejects as invalid ends the run with status 2.
     #[command(after_help = RUN_EXAMPLES)]
     Run(Box<RunOptions>),
     /// Merge simultaneous runs on several machines into one report.
@@ -321,18 +322,11 @@ pub(crate) struct RunOptions {
     /// The mix of operations.
     #[arg(long, value_enum)]
     pub(crate) workload: OpMix,
-    /// Bucket to use; created if it does not exist. In a sorted bucket, the records are one collection.
-    /// Workload e uses bench-sorted, counter uses bench-counter, and patch uses bench-document.
-    #[arg(
-        long,
-        default_value = "bench",
-        default_value_ifs = [
-            ("workload", "e", "bench-sorted"),
-            ("workload", "counter", "bench-counter"),
-            ("workload", "patch", "bench-document"),
-        ]
-    )]
-    pub(crate) bucket: String,
+    /// Bucket to use. With `--target quorate`, it is created if it does not exist; with `http://`, it must
+    /// exist. In a sorted bucket, the records are one collection. The default is bench-sorted for workload e,
+    /// bench-counter for counter, bench-document for patch, and otherwise bench.
+    #[arg(long)]
+    pub(crate) bucket: Option<String>,
     /// Number of records; those that are missing or have another size are written first.
     #[arg(long, default_value_t = 10_000)]
     pub(crate) records: usize,
@@ -370,13 +364,14 @@ pub(crate) struct RunOptions {
     /// How long the same load runs before the measurement starts.
     #[arg(long, default_value = "0s", value_parser = parse_duration)]
     pub(crate) warm_up: Duration,
-    /// Read quorum; defaults to the bucket's r.
+    /// Read quorum of the native protocol; defaults to the bucket's r.
     #[arg(long)]
     pub(crate) r: Option<u8>,
-    /// Write quorum; defaults to the bucket's w.
+    /// Write quorum of the native protocol; defaults to the bucket's w.
     #[arg(long)]
     pub(crate) w: Option<u8>,
-    /// Number of sites that must each reach the write quorum, or `all`. Defaults to 1.
+    /// Number of sites that must each reach the write quorum, or `all`; only for the native protocol.
+    /// Defaults to 1.
     #[arg(long)]
     pub(crate) sites: Option<quorate_client::Sites>,
     /// Read every record at the end, and count lost, stale, duplicated and resurrected values.
@@ -384,14 +379,15 @@ pub(crate) struct RunOptions {
     pub(crate) verify: bool,
     /// Faults to inject into a `quorate dev` cluster, for example "kill n2 @10s, start n2 @20s" or
     /// "cut n1,n2 @10s, heal @20s". A node can also stop, pause or resume. A remaining cut is healed at
-    /// the end, before --verify.
+    /// the end, before --verify, but nodes stay down or paused. Needs `--target quorate`.
     #[arg(long)]
     pub(crate) fault: Option<FaultSchedule>,
     /// Directory of the `quorate dev` cluster; by default the profile's directory.
     #[arg(long)]
     pub(crate) dir: Option<PathBuf>,
-    /// Store to measure: quorate, `http://:TOKEN@HOST:PORT,...`, `redis://[:PASSWORD@]HOST:PORT,...` or
-    /// `etcd://HOST:PORT,...`. With `redis://...?waitaof=1`, each write waits for the disk of one replica.
+    /// Store to measure: quorate (the native protocol), `http://:TOKEN@HOST:PORT,...`,
+    /// `redis://[:PASSWORD@]HOST:PORT,...` or `etcd://HOST:PORT,...`. With `redis://...?waitaof=1`, each
+    /// write waits for the disk of one replica.
     #[arg(long, default_value = "quorate")]
     pub(crate) target: TargetStore,
     /// Another store to measure afterwards with the same load, and to compare; repeatable. Append
@@ -490,7 +486,7 @@ impl PeersOptions {
         let run = RunOptions {
             profile: None,
             workload,
-            bucket: "bench".to_owned(),
+            bucket: None,
             records: self.records,
             inserts_max: 0,
             value_bytes: self.value_bytes,
@@ -553,6 +549,7 @@ impl RunOptions {
         );
         check_duration(self.duration, self.fault.as_ref())?;
         self.outputs.check()?;
+        let stores = || self.also.iter().chain([&self.target]);
         let problems = [
             (self.clients == 0, "--clients must be at least 1"),
             (
@@ -568,7 +565,7 @@ impl RunOptions {
             (
                 self.workload == OpMix::Patch
                     && (self.target != TargetStore::Quorate || !self.also.is_empty()),
-                "workload patch is for quorate only",
+                "workload patch needs the native protocol: omit --target and --also",
             ),
             (self.records == 0, "--records must be at least 1"),
             (self.records > 1_000_000_000, "--records must be at most a billion"),
@@ -577,7 +574,18 @@ impl RunOptions {
             (self.rate == Some(0), "--rate must be greater than zero"),
             (
                 self.fault.is_some() && self.target != TargetStore::Quorate,
-                "--fault is for quorate only",
+                "--fault needs the native protocol: omit --target, or cause the faults yourself",
+            ),
+            (
+                (self.r.is_some() || self.w.is_some() || self.sites.is_some())
+                    && !stores().any(|store| *store == TargetStore::Quorate),
+                "--r, --w and --sites need the native protocol: omit them, or omit --target",
+            ),
+            (
+                self.bucket.is_some()
+                    && !stores()
+                        .any(|store| matches!(store, TargetStore::Quorate | TargetStore::Http(_))),
+                "--bucket has no effect on redis:// and etcd://, so omit it",
             ),
         ];
         match problems.into_iter().find(|(applies, _)| *applies) {
@@ -586,6 +594,18 @@ impl RunOptions {
             }
             None => Ok(self),
         }
+    }
+
+    /// Returns the name of `--bucket`, or the workload's default.
+    pub(crate) fn bucket(&self) -> &str {
+        self.bucket.as_deref().unwrap_or(match self.workload {
+            OpMix::E => "bench-sorted",
+            OpMix::Counter => "bench-counter",
+            OpMix::Patch => "bench-document",
+            OpMix::A | OpMix::B | OpMix::C | OpMix::D | OpMix::F | OpMix::Put | OpMix::Get => {
+                "bench"
+            }
+        })
     }
 
     pub(crate) fn load(&self) -> LoadSettings {
@@ -661,10 +681,20 @@ mod tests {
             &["--rate", "0"],
             &["--max-p99", "0s"],
             &["--duration", "5s", "--fault", "kill n1 @5s"],
+            &["--target", "redis://a:1", "--r", "1"],
+            &["--target", "redis://a:1", "--bucket", "strong"],
+            &["--target", "http://:t@a:1", "--w", "1"],
+            &["--target", "etcd://a:1", "--sites", "all"],
         ] {
             let args = [&["--workload", "put"], args].concat();
             assert_eq!(run(&args).unwrap_err().code, ErrorCode::InvalidArgument);
         }
+    }
+
+    #[test]
+    fn option_is_accepted_if_one_of_the_stores_uses_it() {
+        parse_run("--workload a --r 1 --bucket b --also redis://a:1").unwrap();
+        parse_run("--workload a --bucket b --target redis://a:1 --also http://:t@a:1").unwrap();
     }
 
     #[test]

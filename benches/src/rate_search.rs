@@ -173,8 +173,11 @@ impl RateSearch {
         let lines: Vec<_> =
             table.lines().zip(bars).map(|(row, bar)| [row, &bar].join("   ")).collect();
         let limit = units::latency(self.max_p99_us);
+        let only_errors = self.steps.iter().all(|step| step.errors > 0);
+        let advice =
+            if only_errors { "operations failed at every rate" } else { "raise --max-p99" };
         let result = self.highest_rate.map_or_else(
-            || format!("no rate keeps p99 below {limit}; raise --max-p99"),
+            || format!("no rate keeps p99 below {limit}; {advice}"),
             |rate| format!("highest rate with p99 below {limit}: {} op/s", units::count(rate)),
         );
         format!("{}\n{result}", lines.join("\n"))
@@ -212,6 +215,7 @@ mod tests {
     fn errors_and_saturation_fail_a_rate_whatever_its_latency() {
         let failing = search(|rate| Step { errors: (rate > 4_000).into(), ..slow_if(false) });
         assert_eq!(failing.highest_rate, Some(4_000));
+        assert!(search(|_| Step { errors: 1, ..slow_if(false) }).text().ends_with("at every rate"));
         let saturated = search(|rate| Step { saturated: rate > 4_000, ..slow_if(false) });
         assert_eq!(saturated.highest_rate, Some(4_000));
         assert!(saturated.warnings()[0].contains("--clients"));

@@ -51,7 +51,7 @@ pub(crate) struct IntervalSample {
 impl IntervalSample {
     #[expect(clippy::cast_precision_loss, reason = "only for display")]
     pub(crate) fn rate(&self) -> f64 {
-        self.stats.ops() as f64 / self.seconds.max(0.001)
+        self.stats.ops_in_time() as f64 / self.seconds.max(0.001)
     }
 
     fn json(&self) -> Value {
@@ -67,7 +67,7 @@ impl IntervalSample {
             "stale": self.stats.stale, "behind": self.backlog, "load": self.load_average,
             "nodes": nodes.collect::<Value>(),
             "device_written_bytes": self.disk_writes.map(|writes| writes.device_bytes),
-            "histograms": self.stats.histograms_json(),
+            "histograms": self.stats.histograms_json(), "finished_late": self.stats.late,
         });
         merge(&mut results, json!(self.stats.contention));
         results
@@ -106,6 +106,10 @@ pub(crate) struct RunReport {
     pub(crate) events: Vec<FaultEvent>,
     /// Number of records that lost an acknowledged write, if verified.
     pub(crate) lost_writes: Option<u64>,
+    /// Why the verification could not be completed.
+    pub(crate) verification_error: Option<String>,
+    /// The kinds of operations that have only failed, each with an error message.
+    pub(crate) failures: Vec<String>,
     /// Reports of other stores under the same load.
     pub(crate) other_stores: Vec<Self>,
     /// The search that has found this run's rate.
@@ -139,6 +143,8 @@ impl RunReport {
             not_started: 0,
             events: Vec::new(),
             lost_writes: None,
+            verification_error: None,
+            failures: Vec::new(),
             other_stores: Vec::new(),
             search: None,
             merged_runs: Vec::new(),
@@ -170,14 +176,16 @@ impl RunReport {
 
     /// Returns true if the run has done all that was asked for, and has found no anomaly.
     pub(crate) fn is_success(&self) -> bool {
+        let is_complete = |run: &Self| run.failures.is_empty() && run.verification_error.is_none();
         self.has_no_anomalies()
+            && self.other_stores.iter().chain([self]).all(is_complete)
             && self.is_verified() == self.lost_writes.is_some()
             && !self.events.iter().any(FaultEvent::has_failed)
             && self.search.as_ref().is_none_or(|search| search.highest_rate.is_some())
     }
 
     fn is_verified(&self) -> bool {
-        self.lost_writes.is_some() && self.total.foreign == 0
+        self.lost_writes.is_some() && self.total.foreign == 0 && self.verification_error.is_none()
     }
 
     pub(crate) fn is_generator_limited(&self) -> bool {
@@ -194,7 +202,7 @@ impl RunReport {
 
     #[expect(clippy::cast_precision_loss, reason = "only for display")]
     pub(crate) fn micros_per_op(&self, time: Duration) -> f64 {
-        time.as_secs_f64() * 1e6 / self.total.ops().max(1) as f64
+        time.as_secs_f64() * 1e6 / self.total.ops_in_time().max(1) as f64
     }
 
     /// Returns the messages between nodes and the disk syncs, each per operation.
@@ -207,13 +215,14 @@ impl RunReport {
 
     #[expect(clippy::cast_precision_loss, reason = "only for display")]
     pub(crate) fn rate(&self) -> f64 {
-        self.total.ops() as f64 / self.seconds
+        self.total.ops_in_time() as f64 / self.seconds
     }
 
     /// Returns the throughput in the unit of `--rate`, where a read-modify-write is one operation.
     #[expect(clippy::cast_precision_loss, reason = "counts far below 2^52")]
     pub(crate) fn scheduled_rate(&self) -> f64 {
-        self.total.ops().saturating_sub(self.total.read_modify_write.len()) as f64 / self.seconds
+        let changes = self.total.read_modify_write.len() - self.total.late.change;
+        self.total.ops_in_time().saturating_sub(changes) as f64 / self.seconds
     }
 
     /// Returns true if the store did not keep up with `--rate`: the final backlog exceeds both
@@ -308,6 +317,7 @@ impl RunReport {
             "duplicated": self.total.duplicated, "resurrected": self.total.resurrected,
             "verify": self.lost_writes.is_some(),
             "verified": self.is_verified(), "foreign_reads": self.total.foreign,
+            "verification_error": self.verification_error, "failures": self.failures,
             "loop": if self.load.rate.is_some() { "open" } else { "closed" },
             "not_started": self.not_started, "saturated": self.is_saturated(),
             "warm_up_seconds": self.warm_up.as_secs_f64(),
@@ -325,6 +335,10 @@ impl RunReport {
     /// Returns the reasons why the figures may not mean what they seem to.
     fn warnings(&self) -> Vec<String> {
         let mut warnings = self.search.as_ref().map(RateSearch::warnings).unwrap_or_default();
+        warnings.extend_from_slice(&self.failures);
+        warnings.extend(self.verification_error.iter().map(|error| {
+            format!("the results are unverified, because a read failed after the load: {error}")
+        }));
         if self.is_generator_limited() {
             let advice = if self.nodes.is_empty() {
                 "Give it more cores, or run it on several machines and use `quorate-bench merge`"
@@ -335,8 +349,13 @@ impl RunReport {
                 "the load generator was a bottleneck, so the store may be faster than this. {advice}"
             ));
         } else if self.is_saturated() {
-            let text = "the load fell behind its schedule, so the latencies are mostly waiting time. \
-                Lower --rate, or raise --clients if the store has capacity left";
+            let text = if self.total.errors() > 0 {
+                "operations failed, and the load fell behind its schedule. The latencies omit both the \
+                 failed operations and those that never started. Unless a fault explains this, lower --rate"
+            } else {
+                "the load fell behind its schedule, so the latencies include waiting time. Lower --rate, \
+                 or raise --clients if the store has capacity left"
+            };
             warnings.push(text.to_owned());
         }
         if self.total.foreign > 0 && (self.lost_writes.is_some() || !self.load.shared_keys) {
@@ -527,6 +546,16 @@ mod tests {
         assert_eq!(amplification(16_000, 16_000), Some(10.0));
         assert_eq!(amplification(500, 550), Some(10.0));
         assert_eq!(amplification(500, 700), None);
+    }
+
+    #[test]
+    fn backlog_during_an_outage_is_not_blamed_on_too_few_clients() {
+        let mut report =
+            RunReport::new(parse_run("--workload a --rate 100").unwrap().load(), "quorate");
+        report.not_started = 100;
+        assert!(report.warnings()[0].contains("--clients"));
+        report.total.errors.insert("unavailable".into(), 64);
+        assert!(report.warnings()[0].starts_with("operations failed"));
     }
 
     #[test]

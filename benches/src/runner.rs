@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_wire::ErrorBody;
+use quorate_wire::{ErrorBody, Mode};
 
 pub(crate) use self::loading::BULK_RECORDS_MIN;
 use self::measurement::{LocalServers, measure};
@@ -20,7 +20,7 @@ use self::measurement::{LocalServers, measure};
 use crate::driver::etcd::Etcd;
 use crate::{
     driver::{
-        Driver, TargetStore,
+        Driver, StoreIdentity, TargetStore,
         http::Http,
         quorate::{self, Quorate},
         redis::Redis,
@@ -77,8 +77,8 @@ async fn run_against(run: &RunOptions, target: &TargetStore) -> Result<RunReport
         }
         TargetStore::Http(all) => {
             let connect = |thread| {
-                let (all, bucket) = (all.rotated(thread), run.bucket.clone());
-                async move { Http::connect(&all, &bucket).await }
+                let (all, bucket) = (all.rotated(thread), run.bucket().to_owned());
+                async move { Ok(Http::connect(&all, &bucket).await?.identified().await) }
             };
             run_with_driver(run, name, servers, threads, connect).await
         }
@@ -132,6 +132,20 @@ pub(crate) async fn check_faults(
     Ok(())
 }
 
+/// Fails if the bucket is known not to suit the run.
+fn check_bucket(run: &RunOptions, store: &StoreIdentity) -> Result<(), ErrorBody> {
+    let problem = if store.bucket_mode == Some(Mode::Document) && run.workload != OpMix::Patch {
+        "holds only JSON documents. Use --workload patch"
+    } else if store.bucket_mode == Some(Mode::Counter) && run.workload != OpMix::Counter {
+        "holds only counters. Use --workload counter"
+    } else if run.verify && store.bucket_settings.is_some_and(|bucket| bucket.ttl_ms > 0) {
+        "has a TTL, and expired records would count as lost. Omit --verify"
+    } else {
+        return Ok(());
+    };
+    Err(usage_error(format!("bucket {} {problem}, or choose another --bucket", run.bucket())))
+}
+
 /// Returns the error of a build without the feature `etcd`.
 pub(crate) fn no_etcd_driver() -> ErrorBody {
     let message = "this build has no driver for etcd: install `protoc`, and build with `--features \
@@ -179,6 +193,7 @@ where
     for thread in 0..threads {
         started.push(LoadThread::start(connect(thread)).await?);
     }
+    check_bucket(run, &started[0].driver.store())?;
     let shared = RunState::new(run, started);
     let data_dir = servers.data_dir.as_deref();
     let fdatasync_p50 = data_dir.and_then(|dir| system_stats::fdatasync_p50(dir).ok());
@@ -196,7 +211,7 @@ where
         report.generator_threads = threads;
         report
     };
-    let saved_path = servers.dir.join(format!("{}-{target}.records", run.bucket));
+    let saved_path = servers.dir.join(format!("{}-{target}.records", run.bucket()));
     let mut clients = shared.new_clients(run.clients);
     if run.workload != OpMix::Counter {
         let records = loading::prepare_records(&shared, &saved_path).await?;
@@ -222,11 +237,13 @@ where
         loading::save_records(&shared, clients, &saved_path);
     }
     if run.verify {
-        report.lost_writes = Some(if counts {
-            verification::verify_counters(&shared, sum_before).await?
+        let lost = if counts {
+            verification::verify_counters(&shared, sum_before).await
         } else {
-            verification::count_lost_writes(&shared).await?
-        });
+            verification::count_lost_writes(&shared).await
+        };
+        report.verification_error = lost.as_ref().err().map(ToString::to_string);
+        report.lost_writes = Some(lost.unwrap_or(0));
         report.total.add_anomalies(&shared.take_stats());
     }
     let closing = (0..threads).map(|thread| {
@@ -252,6 +269,9 @@ async fn search<D: Driver>(
 ) -> Result<RunReport, ErrorBody> {
     let mut best = new_report(None);
     measure(shared, clients, servers, &mut best).await?;
+    if !best.failures.is_empty() {
+        return Ok(best);
+    }
     let capacity = best.scheduled_rate();
     print_note(&format!("a closed loop reaches {}", units::rate(capacity)));
     let mut search = RateSearch::new(max_p99, capacity);

@@ -23,7 +23,7 @@ const LATENCY_US_MAX: u64 = 60_000_000;
 const QUANTILE_TICKS_PER_HALF: u32 = 4;
 
 /// The kind of an operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum OpKind {
     Get,
     Put,
@@ -83,6 +83,23 @@ impl Contention {
     }
 }
 
+/// The numbers of operations that succeeded only after the end of the measurement. Their latencies count,
+/// but they are not part of the throughput.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct LateOps {
+    pub(crate) get: u64,
+    pub(crate) put: u64,
+    pub(crate) change: u64,
+}
+
+impl LateOps {
+    pub(crate) fn add(&mut self, other: Self) {
+        self.get += other.get;
+        self.put += other.put;
+        self.change += other.change;
+    }
+}
+
 /// Latency histograms in microseconds, and counts of errors and anomalies.
 #[derive(Clone, Debug)]
 pub(crate) struct OpStats {
@@ -93,6 +110,9 @@ pub(crate) struct OpStats {
     pub(crate) service_time: Histogram<u64>,
     /// Number of errors by code.
     pub(crate) errors: BTreeMap<Cow<'static, str>, u64>,
+    /// The first error of each kind of operation.
+    pub(crate) first_errors: BTreeMap<OpKind, ErrorBody>,
+    pub(crate) late: LateOps,
     pub(crate) stale: u64,
     pub(crate) duplicated: u64,
     pub(crate) resurrected: u64,
@@ -112,6 +132,8 @@ impl OpStats {
             read_modify_write: histogram(),
             service_time: histogram(),
             errors: BTreeMap::new(),
+            first_errors: BTreeMap::new(),
+            late: LateOps::default(),
             stale: 0,
             duplicated: 0,
             resurrected: 0,
@@ -134,7 +156,8 @@ impl OpStats {
         }
     }
 
-    pub(crate) fn record_error(&mut self, body: &ErrorBody) {
+    pub(crate) fn record_error(&mut self, kind: OpKind, body: &ErrorBody) {
+        self.first_errors.entry(kind).or_insert_with(|| body.clone());
         *self.errors.entry(body.code.as_str().into()).or_default() += 1;
     }
 
@@ -157,8 +180,19 @@ impl OpStats {
         for (code, count) in &other.errors {
             *self.errors.entry(code.clone()).or_default() += count;
         }
+        for (kind, body) in &other.first_errors {
+            self.first_errors.entry(*kind).or_insert_with(|| body.clone());
+        }
+        self.late.add(other.late);
         self.contention.add(other.contention);
         self.add_anomalies(other);
+    }
+
+    /// Adds operations that have ended after the end of the measurement.
+    pub(crate) fn add_late(&mut self, other: &Self) {
+        self.add(other);
+        let change = other.read_modify_write.len();
+        self.late.add(LateOps { get: other.get.len(), put: other.put.len(), change });
     }
 
     pub(crate) fn add_anomalies(&mut self, other: &Self) {
@@ -179,6 +213,21 @@ impl OpStats {
     /// Returns the number of successful gets and puts.
     pub(crate) fn ops(&self) -> u64 {
         self.get.len() + self.put.len()
+    }
+
+    /// Returns the number of gets and puts that succeeded before the end of the measurement.
+    pub(crate) fn ops_in_time(&self) -> u64 {
+        self.ops().saturating_sub(self.late.get + self.late.put)
+    }
+
+    /// Describes each kind of operation that has only failed.
+    pub(crate) fn failures(&self) -> Vec<String> {
+        let kinds = [(OpKind::Get, "get", &self.get), (OpKind::Put, "put", &self.put)];
+        let failures = kinds.into_iter().filter_map(|(kind, name, successes)| {
+            let error = self.first_errors.get(&kind).filter(|_| successes.is_empty())?;
+            Some(format!("no {name} succeeded. The first error was: {error}"))
+        });
+        failures.collect()
     }
 
     pub(crate) fn errors(&self) -> u64 {

@@ -71,7 +71,7 @@ async fn compare(options: &PeersOptions) -> Result<bool, ErrorBody> {
                 options.rounds,
                 contender.label()
             ));
-            let cluster = LocalCluster::start(contender, options, &first.bucket).await?;
+            let cluster = LocalCluster::start(contender, options, first.bucket()).await?;
             if options.records >= runner::BULK_RECORDS_MIN {
                 // Load in a separate run, so that no measurement inherits the loaders' connections.
                 let load = RunOptions {
@@ -112,12 +112,20 @@ async fn compare(options: &PeersOptions) -> Result<bool, ErrorBody> {
 
 /// Runs one measurement against a cluster.
 async fn measure(cluster: &LocalCluster, run: RunOptions) -> Result<RunReport, ErrorBody> {
-    let run =
+    let mut run =
         RunOptions { dir: Some(cluster.dir().to_owned()), target: cluster.target().clone(), ..run };
-    let report = Box::pin(runner::run(&run)).await;
-    // Check for a dead server first: it would explain any error, and invalidates the results.
-    cluster.check_alive()?;
-    report
+    loop {
+        let report = Box::pin(runner::run(&run)).await;
+        // Check for a dead server first: it would explain any error, and invalidates the results.
+        cluster.check_alive()?;
+        let report = report?;
+        // A rate of zero cannot be compared with another.
+        if report.total.ops_in_time() > 0 || report.total.ops() == 0 {
+            return Ok(report);
+        }
+        print_note("no operation finished before the end, so measuring again for twice as long");
+        run.duration *= 2;
+    }
 }
 
 /// Estimates the remaining time from the `done` of `turns` measurements that have finished.

@@ -8,7 +8,7 @@
 use std::{
     collections::BTreeSet,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, Once, PoisonError,
         atomic::{AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
@@ -23,6 +23,7 @@ use tokio::{task::JoinSet, time::sleep};
 use crate::{
     acked_write_checker::{ReadCheck, WriteLedger, WriteOutcome},
     driver::{Driver, ReadValues},
+    errors::is_invalid_request,
     key_distribution::KeyChooser,
     key_value_generator::{self, KeyNames, RunIdentity, ValueId},
     load_threads::LoadThread,
@@ -30,6 +31,7 @@ use crate::{
     request_pacer::Pacer,
     saved_records::OwnRecord,
     stats::{OpKind, OpStats},
+    terminal::print_note,
 };
 
 /// How long a put of a shared key is repeated after conflicts. This is the default timeout of an update in
@@ -52,6 +54,8 @@ pub(crate) struct RunState<D> {
     inserts: Mutex<InsertTracker>,
     /// The number of records that gets may ask for.
     record_count: AtomicUsize,
+    /// Explains the wait for repeated reads only once, instead of once for each client.
+    retry_note: Once,
 }
 
 impl<D: Driver> RunState<D> {
@@ -67,6 +71,7 @@ impl<D: Driver> RunState<D> {
             ledger: WriteLedger::new(options.records + inserts_max, options.shared_keys, identity),
             inserts: Mutex::new(InsertTracker::new(inserts_max)),
             record_count: AtomicUsize::new(options.records),
+            retry_note: Once::new(),
         })
     }
 
@@ -220,7 +225,7 @@ impl<D: Driver> LoadClient<D> {
                 stats.record_success(OpKind::Get, due.elapsed(), started.elapsed());
                 stats.record_anomalies(shared.ledger.check_read(record, &values, start));
             }
-            Err(body) => stats.record_error(&body),
+            Err(body) => stats.record_error(OpKind::Get, &body),
         });
     }
 
@@ -232,7 +237,7 @@ impl<D: Driver> LoadClient<D> {
         shared.ledger.record_increment(outcome.as_ref().err());
         self.thread().with_stats(|stats| match outcome {
             Ok(()) => stats.record_success(OpKind::Put, due.elapsed(), started.elapsed()),
-            Err(body) => stats.record_error(&body),
+            Err(body) => stats.record_error(OpKind::Put, &body),
         });
     }
 
@@ -256,9 +261,16 @@ impl<D: Driver> LoadClient<D> {
                     self.record_anomalies(ReadCheck { stale: false, ..check });
                     return Ok((check, read));
                 }
-                Err(body) if attempts == ATTEMPTS_MAX => return Err(body),
-                Err(_) => sleep(RETRY_PAUSE).await,
+                Err(body) if attempts == ATTEMPTS_MAX || is_invalid_request(&body) => {
+                    return Err(body);
+                }
+                Err(body) => self.shared.retry_note.call_once(|| {
+                    print_note(&format!(
+                        "a read failed, and is repeated up to {ATTEMPTS_MAX} times: {body}"
+                    ));
+                }),
             }
+            sleep(RETRY_PAUSE).await;
             attempts += 1;
         }
     }
@@ -280,7 +292,7 @@ impl<D: Driver> LoadClient<D> {
                 Some((check.newest, read.context))
             }
             Err(body) => {
-                stats.record_error(&body);
+                stats.record_error(OpKind::Get, &body);
                 None
             }
         })
@@ -415,7 +427,7 @@ impl<D: Driver> LoadClient<D> {
         let ended = Instant::now();
         self.thread().with_stats(|stats| match error {
             None => stats.record_success(OpKind::Put, ended - due, ended - started),
-            Some(body) => stats.record_error(body),
+            Some(body) => stats.record_error(OpKind::Put, body),
         });
     }
 }

@@ -53,6 +53,12 @@ fn bench_measures_http_and_redis_without_leaking_token() {
             assert_eq!(run[wrong], 0, "{target}: {wrong}");
         }
     }
+    // `merge` compares these.
+    assert!(stats["cluster"].is_string(), "{stats}");
+    assert_eq!(
+        (&stats["bucket_mode"], &stats["bucket_settings"]["w"]),
+        (&"siblings".into(), &2.into())
+    );
     // The HTTP driver sends contexts, so its writes leave no siblings.
     assert_eq!(dev.ok(&["get", "default", "r000000000"]).json["siblings"][1], Value::Null);
     let page = fs::read_to_string(dev.dir.path().join("out.html")).unwrap();

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use quorate_wire::{ErrorBody, ErrorCode};
 use serde_json::Value;
 
-use crate::driver::{Driver, ReadValues, Servers, tcp::TcpPool};
+use crate::driver::{Driver, ReadValues, Servers, StoreIdentity, tcp::TcpPool};
 
 const HEADERS_MAX: usize = 32;
 
@@ -23,6 +23,7 @@ pub(crate) struct Http {
     pool: TcpPool,
     token: String,
     bucket: String,
+    store: StoreIdentity,
 }
 
 impl Http {
@@ -32,6 +33,7 @@ impl Http {
             pool: TcpPool::new(&servers.addresses),
             token: servers.password.clone().unwrap_or_default(),
             bucket: bucket.to_owned(),
+            store: StoreIdentity::default(),
         }
     }
 
@@ -46,10 +48,23 @@ impl Http {
         Ok(http)
     }
 
+    /// Asks for the cluster's id and the bucket's settings. What the token may not read remains unknown.
+    pub(crate) async fn identified(self) -> Self {
+        let get = async |path: &str| {
+            let response = self.request("GET", &[path], None, &[]).await;
+            response.map(|response| response.json()).unwrap_or_default()
+        };
+        let cluster = get("/v1/status").await["cluster"]["id"].as_str().map(str::to_owned);
+        let bucket = get(&format!("/v1/buckets/{}", self.bucket)).await;
+        // As in `connect`, so that the clients spread evenly over the servers.
+        self.close().await;
+        Self { store: StoreIdentity::new(cluster, &bucket), ..self }
+    }
+
     async fn request(
         &self,
         method: &str,
-        key: &str,
+        path: &[&str],
         context: Option<&String>,
         body: &[u8],
     ) -> Result<HttpResponse, ErrorBody> {
@@ -58,15 +73,15 @@ impl Http {
             Some(connection) => connection,
             None => self.pool.open().await?,
         };
-        let bucket = &self.bucket;
         let token = &self.token;
         let host = &connection.address;
         let mut request = Vec::with_capacity(512 + body.len());
-        // Writing to a vector cannot fail. The load generator's keys need no percent-encoding.
-        let _ = write!(
-            request,
-            "{method} /kv/{bucket}/{key} HTTP/1.1\r\nhost: {host}\r\nauthorization: Bearer {token}\r\n"
-        );
+        // The load generator's keys need no percent-encoding.
+        for part in [method, " "].iter().chain(path) {
+            request.extend_from_slice(part.as_bytes());
+        }
+        // Writing to a vector cannot fail.
+        let _ = write!(request, " HTTP/1.1\r\nhost: {host}\r\nauthorization: Bearer {token}\r\n");
         if let Some(context) = context {
             let _ = write!(request, "x-quorate-context: {context}\r\n");
         }
@@ -84,7 +99,7 @@ impl Driver for Http {
     type Context = String;
 
     async fn read(&self, key: &str) -> Result<ReadValues<String>, ErrorBody> {
-        let response = self.request("GET", key, None, &[]).await?;
+        let response = self.request("GET", &["/kv/", &self.bucket, "/", key], None, &[]).await?;
         let values = match response.status {
             200 => vec![response.body],
             300 | 404 => response.siblings().ok_or_else(|| response.error())?,
@@ -99,11 +114,16 @@ impl Driver for Http {
         value: Bytes,
         context: Option<&String>,
     ) -> Result<Option<String>, ErrorBody> {
-        let response = self.request("PUT", key, context, &value).await?;
+        let response =
+            self.request("PUT", &["/kv/", &self.bucket, "/", key], context, &value).await?;
         match response.status {
             200..300 => Ok(response.context),
             _ => Err(response.error()),
         }
+    }
+
+    fn store(&self) -> StoreIdentity {
+        self.store.clone()
     }
 
     async fn close(&self) {

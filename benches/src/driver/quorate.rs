@@ -54,7 +54,7 @@ pub(crate) async fn warn_of_unoptimised_nodes(client: &Client) {
 pub(crate) struct Quorate {
     client: Client,
     bucket: String,
-    mode: Mode,
+    store: StoreIdentity,
     is_sorted: bool,
     uses_patches: bool,
     r: Option<u8>,
@@ -74,10 +74,11 @@ impl Quorate {
         if is_first {
             warn_of_unoptimised_nodes(&client).await;
         }
+        let cluster = format!("{:032x}", client.cluster());
         Ok(Self {
             client,
-            bucket: run.bucket,
-            mode: bucket.mode,
+            bucket: run.bucket().to_owned(),
+            store: StoreIdentity::new(Some(cluster), &serde_json::json!(bucket)),
             is_sorted: bucket.sorted,
             uses_patches: run.workload == OpMix::Patch,
             r: run.r,
@@ -103,11 +104,11 @@ async fn find_or_create_bucket(client: &Client, run: &RunOptions) -> Result<Buck
     };
     let mut attempts = 0;
     loop {
-        match client.admin().bucket(&run.bucket).await {
+        match client.admin().bucket(run.bucket()).await {
             Err(error) if error.code() == ErrorCode::UnknownBucket => attempts += 1,
             found => return found.map_err(raw::error_body),
         }
-        let created = client.admin().create_bucket(&run.bucket, settings.clone()).await;
+        let created = client.admin().create_bucket(run.bucket(), settings.clone()).await;
         let is_contended = created.as_ref().is_err_and(|error| {
             matches!(
                 error.code(),
@@ -197,8 +198,7 @@ impl Driver for Quorate {
     }
 
     fn store(&self) -> StoreIdentity {
-        let cluster = format!("{:032x}", self.client.cluster());
-        StoreIdentity { cluster: Some(cluster), bucket_mode: Some(self.mode) }
+        self.store.clone()
     }
 
     async fn close(&self) {

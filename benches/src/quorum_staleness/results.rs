@@ -92,7 +92,7 @@ impl<'a> QuorumResults<'a> {
         match probe.write {
             Ok(latency) => row.stats.record_success(OpKind::Put, latency, latency),
             Err(error) => {
-                row.stats.record_error(&error);
+                row.stats.record_error(OpKind::Put, &error);
                 row.failed_writes += 1;
             }
         }
@@ -110,7 +110,7 @@ impl<'a> QuorumResults<'a> {
                 }
             }
             Some(Err(error)) => {
-                row.stats.record_error(&error);
+                row.stats.record_error(OpKind::Get, &error);
                 row.failed_reads += 1;
             }
             None => {}

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use crate::{
     driver::Driver,
-    errors::internal_error,
+    errors::{internal_error, is_invalid_request},
     progress::progress_bar,
     saved_records::{self, OwnRecord},
     terminal::print_note,
@@ -116,7 +116,7 @@ async fn populate_own_records<D: Driver>(
             && let Err(body) = client.write(client.owned.len() - 1, Instant::now()).await
         {
             tries += 1;
-            if tries == ATTEMPTS_MAX {
+            if tries == ATTEMPTS_MAX || is_invalid_request(&body) {
                 return Err(body);
             }
             sleep(RETRY_PAUSE).await;

@@ -12,7 +12,7 @@ use tokio::time::sleep_until;
 
 use crate::{
     driver::Driver,
-    errors::internal_error,
+    errors::{internal_error, is_invalid_request},
     fault::FaultInjector,
     load_threads::LoadThread,
     progress::ProgressDisplay,
@@ -95,17 +95,24 @@ pub(super) async fn measure<D: Driver>(
             traffic = traffic.and_then(|_| processes.traffic());
         } else if is_last {
             own_usage.add_growth_to(report, &shared.threads);
-            // The operations in progress count, but the time until they finish does not. Concurrency falls
-            // meanwhile, and a store that batches its work may be slow to complete them.
+            // The operations in progress count only towards latency. The time until they finish would
+            // distort the throughput, because concurrency falls meanwhile.
             while let Some(client) = working.join_next().await {
                 clients.push(client.map_err(internal_error)?);
             }
-            sample.stats.add(&shared.take_stats());
+            sample.stats.add_late(&shared.take_stats());
+        }
+        if let Some(error) =
+            sample.stats.first_errors.values().find(|error| is_invalid_request(error))
+        {
+            pace.stop();
+            return Err(error.clone());
         }
         display.show(&sample, &faults.events());
         report.push(sample);
     }
     drop(display);
+    report.failures = report.total.failures();
     report.traffic = processes.traffic().zip(traffic).and_then(|(now, before)| now.since(before));
     report.events = faults.wait().await;
     // Writes on the far side of a cut would be taken for lost.

@@ -23,6 +23,12 @@ enum Behaviour {
     TimesOut,
     /// Occupies the load generator's thread, as a costly client library would.
     BlocksThread,
+    /// Accepts the first write of each record, and fails all updates.
+    FailsUpdates(ErrorCode),
+    /// Fails the reads of records that exist.
+    FailsReads,
+    /// Takes 300 ms for each update.
+    UpdatesSlowly,
 }
 
 #[derive(Debug, Default)]
@@ -44,6 +50,9 @@ impl Driver for MemoryStore {
             thread::sleep(Duration::from_millis(1));
         }
         let values = self.1.lock().unwrap().values.get(key).cloned().unwrap_or_default();
+        if self.0 == Behaviour::FailsReads && !values.is_empty() {
+            return Err(ErrorBody::new(ErrorCode::InvalidArgument, "the reason"));
+        }
         let context = values.last().map(|(number, _)| *number);
         tokio::task::yield_now().await;
         Ok(ReadValues { values: values.into_iter().map(|(_, value)| value).collect(), context })
@@ -56,6 +65,11 @@ impl Driver for MemoryStore {
         context: Option<&i64>,
     ) -> Result<Option<i64>, ErrorBody> {
         tokio::task::yield_now().await;
+        if let (Behaviour::FailsUpdates(code), Some(_)) = (self.0, context) {
+            return Err(ErrorBody::new(code, "the reason"));
+        } else if self.0 == Behaviour::UpdatesSlowly && context.is_some() {
+            tokio::time::sleep(Duration::from_millis(300)).await;
+        }
         let contents = &mut *self.1.lock().unwrap();
         contents.writes += 1;
         let number = contents.writes;
@@ -81,24 +95,89 @@ impl Driver for MemoryStore {
     async fn close(&self) {}
 }
 
-/// Runs on three threads. Repeats a run in which a stalled machine has left too few operations.
-async fn run_in_memory(behaviour: Behaviour, line: &str) -> RunReport {
+/// Runs on three threads.
+async fn run_once(behaviour: Behaviour, run: &RunOptions) -> Result<RunReport, ErrorBody> {
+    let dir = tempfile::tempdir().unwrap();
+    let servers = LocalServers {
+        processes: Processes::default(),
+        data_dir: None,
+        dir: dir.path().to_owned(),
+    };
+    let store = MemoryStore(behaviour, Arc::default());
+    let connect = |_| std::future::ready(Ok(store.clone()));
+    run_with_driver(run, "memory", servers, 3, connect).await
+}
+
+/// Repeats a run with twice the duration, until a stalled machine no longer keeps it from being `usable`.
+async fn run_until(behaviour: Behaviour, line: &str, usable: fn(&RunReport) -> bool) -> RunReport {
     let mut run = parse_run(&format!("--clients 6 --verify {line}")).unwrap();
     run.lost_after = Duration::ZERO;
-    loop {
-        let dir = tempfile::tempdir().unwrap();
-        let servers = LocalServers {
-            processes: Processes::default(),
-            data_dir: None,
-            dir: dir.path().to_owned(),
-        };
-        let store = MemoryStore(behaviour, Arc::default());
-        let connect = |_| std::future::ready(Ok(store.clone()));
-        let report = run_with_driver(&run, "memory", servers, 3, connect).await.unwrap();
-        if report.total.ops() >= 50 {
+    for _ in 0..9 {
+        let report = run_once(behaviour, &run).await.unwrap();
+        if usable(&report) {
             return report;
         }
         run.duration *= 2;
+    }
+    panic!("no run was usable");
+}
+
+async fn run_in_memory(behaviour: Behaviour, line: &str) -> RunReport {
+    run_until(behaviour, line, |report| report.total.ops() >= 50).await
+}
+
+const PUTS: &str = "--workload put --records 6 --duration 100ms";
+
+#[tokio::test]
+async fn invalid_request_ends_the_run_with_the_reason_of_the_store() {
+    let run = parse_run("--workload put --clients 6 --records 6 --rate 9 --duration 1h").unwrap();
+    let ended = run_once(Behaviour::FailsUpdates(ErrorCode::InvalidArgument), &run).await;
+    assert_eq!(ended.unwrap_err().message, "the reason");
+}
+
+#[tokio::test]
+async fn run_or_search_fails_if_no_put_succeeds() {
+    for more in ["", "--max-p99 1s"] {
+        let line = format!("--workload a --records 6 --duration 100ms {more}");
+        let report = run_in_memory(Behaviour::FailsUpdates(ErrorCode::Unavailable), &line).await;
+        assert!(!report.is_success() && report.search.is_none());
+        assert_eq!(report.failures, ["no put succeeded. The first error was: the reason"]);
+    }
+}
+
+#[tokio::test]
+async fn failed_verification_keeps_the_measurement() {
+    let report = run_in_memory(Behaviour::FailsReads, PUTS).await;
+    let results = report.json();
+    assert!(!report.is_success() && results["verified"] == false);
+    assert!(results["warnings"].to_string().contains("after the load: the reason"), "{results}");
+}
+
+#[tokio::test]
+async fn operations_that_finish_after_the_end_count_only_towards_latency() {
+    let report =
+        run_until(Behaviour::UpdatesSlowly, PUTS, |report| report.total.late.put > 0).await;
+    let in_time = report.total.put.len() - report.total.late.put;
+    let counted = report.rate() * report.seconds;
+    assert!((counted - f64::from(u32::try_from(in_time).unwrap())).abs() < 0.01, "{counted}");
+}
+
+#[test]
+fn unsuitable_bucket_is_rejected_before_the_run() {
+    for (line, mode, ttl_ms, advice) in [
+        ("a", Mode::Document, 0, Some("--workload patch")),
+        ("a", Mode::Counter, 0, Some("--workload counter")),
+        ("a --verify", Mode::Siblings, 1_000, Some("TTL")),
+        ("a", Mode::Siblings, 1_000, None),
+        ("patch --verify", Mode::Document, 0, None),
+    ] {
+        let bucket = quorate_client::admin::BucketInfo { mode, ttl_ms, ..<_>::default() };
+        let store = StoreIdentity::new(None, &serde_json::json!(bucket));
+        let checked = check_bucket(&parse_run(&format!("--workload {line}")).unwrap(), &store);
+        match advice {
+            Some(advice) => assert!(checked.unwrap_err().message.contains(advice), "{line}"),
+            None => checked.unwrap(),
+        }
     }
 }
 

@@ -106,7 +106,7 @@ pub(super) async fn compare(options: &PeersOptions) -> Result<bool, ErrorBody> {
             row.server,
             row.fault
         ));
-        let mut cluster = LocalCluster::start(*contender, options, &run.bucket).await?;
+        let mut cluster = LocalCluster::start(*contender, options, run.bucket()).await?;
         let run = RunOptions {
             dir: Some(cluster.dir().to_owned()),
             target: cluster.target().clone(),
