@@ -204,6 +204,17 @@ impl ClusterConfig {
         })
     }
 
+    /// True if both configurations certainly belong to one attempt at a ring change. False for a change that
+    /// release 0.5.0 began, because it gives every attempt the epoch after that of the old ring.
+    #[must_use]
+    pub fn is_same_ring_change(&self, other: &Self) -> bool {
+        let has_own_epoch = |old: &Ring| old.epoch.get() + 1 < self.ring.epoch.get();
+        self.phase != Phase::Stable
+            && other.phase != Phase::Stable
+            && self.ring == other.ring
+            && self.old_ring.as_ref().is_some_and(has_own_epoch)
+    }
+
     /// Returns the next configuration of a ring change after all data has moved: phase `Switched`.
     #[must_use]
     pub fn switch_reads_to_new_ring(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {

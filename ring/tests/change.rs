@@ -116,6 +116,21 @@ fn plan_rejects_dead_node_as_replacement() {
 }
 
 #[test]
+fn retry_of_aborted_ring_change_is_another_change() {
+    let stable = initial_config(4, 64).with_buckets(Vec::new(), String::new());
+    let next = stable.ring.next_ring_for_members((0..5).map(member).collect()).unwrap();
+    let begin =
+        |from: &ClusterConfig| from.begin_ring_change(next.clone(), Vec::new(), "x".into(), uuid);
+    let first = begin(&stable);
+    let second = begin(&first.abort_ring_change(uuid).unwrap());
+    assert!(first.is_same_ring_change(&first.with_suspended_members(&[], String::new())));
+    assert!(!first.is_same_ring_change(&second));
+    // Release 0.5.0 stores the ring as it was planned.
+    let [first, second] = [first, second].map(|it| ClusterConfig { ring: next.clone(), ..it });
+    assert!(!first.is_same_ring_change(&second));
+}
+
+#[test]
 fn ring_change_phases_chain_hashes_and_switch_read_ring() {
     let stable = initial_config(4, 64);
     let next = stable.ring.next_ring_for_members((0..5).map(member).collect()).unwrap();
@@ -130,7 +145,6 @@ fn ring_change_phases_chain_hashes_and_switch_read_ring() {
     assert_eq!(moving.write_only_ring(), Some(next.with_epoch(moving.epoch)));
     assert_eq!(switched.ring_for_reads(), next.with_epoch(switched.epoch));
     assert_eq!(aborted.ring, stable.ring);
-    assert_ne!(aborted.begin_ring_change(next, Vec::new(), String::new(), uuid).ring, moving.ring);
     assert_eq!(switched.abort_ring_change(uuid), None);
     assert_eq!(settled.phase, Phase::Stable);
     for config in [&stable, &moving, &switched, &settled, &aborted] {

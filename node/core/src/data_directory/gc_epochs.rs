@@ -119,10 +119,9 @@ pub(crate) fn mark_left_ring_if_leaving(cx: &mut Cx<'_>, after: &ClusterConfig) 
     // A configuration that is still being stored will be in force before this one.
     let before = cx.out.config_being_stored().unwrap_or(&cx.cluster.config);
     // This node has missed the end of a ring change, and was out of the ring when the next one began.
-    // Each change has a ring of its own, so a node that is still joining the same ring has missed none.
     let missed = after.phase == Phase::Moving
         && may_have_missed_change(before, after)
-        && !(before.phase == Phase::Moving && before.ring == after.ring)
+        && !before.is_same_ring_change(after)
         && after.old_ring.as_ref().is_some_and(|old| old.member(me).is_none());
     let leaves = is_ring_member(before, me) && (missed || !is_ring_member(after, me));
     let since = RingEpoch::new(before.epoch.get() + 1);
