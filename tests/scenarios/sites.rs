@@ -8,6 +8,7 @@ use bytes::Bytes;
 use quorate_ring::{Phase, Target};
 use quorate_sim::{
     Options,
+    faults::nemesis::Fault,
     options::{
         LWW_BUCKET, STRONG_BUCKET, SiteOptions,
         sites::{OVERLAP_BUCKET, PLACEMENT, STRONG_PLACEMENT},
@@ -461,6 +462,35 @@ fn hints_are_never_stored_in_remote_site() {
     assert_eq!(cluster.put(EU, 0, None).1.code(), None);
     cluster.wait(1_000);
     assert!((0..7).all(|node| cluster.world.hints_of(node, 0).count() == 0));
+}
+
+/// In each site, the only fallback stores a hint for an owner that then responds after all. The remote site
+/// needs its fallback for another owner.
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn spare_fallback_is_reused_although_another_site_has_one_too() {
+    for local in 0..2 {
+        let mut cluster = TestCluster::with_options(sized_options(&[4, 4], "eu=3,us=3", "eu=3"));
+        cluster.world.options.sites.all_sites_one_in = 1;
+        let (near, far): (Vec<_>, Vec<_>) =
+            (0..6).map(|position| cluster.owner(0, position)).partition(|node| node / 4 == local);
+        for late in [near[0], far[0]] {
+            cluster.world.inject(Fault::Pause(late, 5_300 * MS));
+        }
+        cluster.wait(5_000);
+        for silent in &far[1..] {
+            cluster.world.crash(*silent, None);
+        }
+        let op = cluster.prepare_write(0, false, None, Condition::None);
+        let world = &mut cluster.world;
+        let mut attempt = world.workload.write(0, op, &mut world.history);
+        let (Request::Put(put), serial) = (&mut attempt.request, attempt.serial) else {
+            panic!("the operation is a put");
+        };
+        (put.sites, attempt.target) = (Some(Sites::All), near[1]);
+        world.send_request(attempt);
+        assert_eq!(cluster.await_result(serial).code(), None, "from site {local}");
+    }
 }
 
 #[test]

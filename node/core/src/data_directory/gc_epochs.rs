@@ -69,7 +69,8 @@ impl DirectoryTrustState {
         after: &ClusterConfig,
     ) -> Vec<Write> {
         let mut writes = Vec::new();
-        let own = newly_suspends_member(&cx.cluster.config, after, Some(cx.cluster.me));
+        let own = newly_suspends_member(&cx.cluster.config, after, Some(cx.cluster.me))
+            && !is_same_suspension(&cx.cluster.config, after, cx.cluster.me);
         let is_current = self.is_accepted_by_members() && !cx.replica.gc_epochs.has_left_ring();
         if own || (is_current && newly_suspends_member(&cx.cluster.config, after, None)) {
             let record = cx.replica.gc_epochs.prepare_raise_all_epochs(after.epoch);
@@ -154,6 +155,24 @@ pub(crate) fn undo_clear_left_ring_flag(cx: &mut Cx<'_>, left: RingEpoch) {
 /// epoch alone does not tell: it also rises, in any phase, when a node has lost the end of its log.
 fn may_have_missed_change(before: &ClusterConfig, after: &ClusterConfig) -> bool {
     before.epoch < after.base_epoch && before.epoch.get() + 1 < after.epoch.get()
+}
+
+/// True if `node` is suspended in both configurations, and was certainly not suspended again in between.
+///
+/// A configuration suspends at most one member, and then raises the count of retired directories, which never
+/// falls. If the members that only `after` suspends explain the whole rise, there was no other suspension.
+/// This holds whatever has happened to the node's own directory. A forced configuration may continue another
+/// history, whose count is not comparable, but it also changes the rings.
+fn is_same_suspension(before: &ClusterConfig, after: &ClusterConfig, node: NodeId) -> bool {
+    let voters = after.voters.iter().map(|voter| voter.node);
+    let added = voters.filter(|voter| {
+        after.is_suspended_for_rebuild(*voter) && !before.is_suspended_for_rebuild(*voter)
+    });
+    let explained = before.retired_data_dir_count(None) + added.count() as u64;
+    before.is_suspended_for_rebuild(node)
+        && after.is_suspended_for_rebuild(node)
+        && (&before.ring, &before.old_ring) == (&after.ring, &after.old_ring)
+        && after.retired_data_dir_count(None) == explained
 }
 
 /// True if the configuration `after` newly suspends `node` (any member, if `None`), that is,

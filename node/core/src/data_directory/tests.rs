@@ -268,6 +268,32 @@ fn lost_directory_is_rebuilt_before_serving() {
 }
 
 #[test]
+fn rebuilding_node_that_misses_epochs_keeps_its_records_unless_suspended_again() {
+    for (others, is_suspended_again) in [(0, false), (1, false), (0, true), (1, true)] {
+        let mut fixture = Fixture::new(3);
+        let suspend_me =
+            |config: ClusterConfig| config.with_suspended_members(&[node_id(1)], String::new());
+        fixture.adopt_config(&config_with_uuid(&fixture.config(), NodeUuid::new(99)));
+        fixture.adopt_config(&suspend_me(fixture.config()));
+        fixture.advance_ms(1_000);
+        let key = fixture.find_owned_or_unowned_key(true);
+        let record = fixture.record_written_by_peer(&key, "acknowledged");
+        fixture.store_raw_record(&key, record);
+
+        let mut config = fixture.config().with_data_dir_ids(&[], String::new());
+        if is_suspended_again {
+            config = suspend_me(config_with_uuid(&config, NodeUuid::new(98)));
+        }
+        // A lost log tail raises the base epoch without suspending a member.
+        config = config.with_suspended_members(&[node_id(2)][..others], String::new());
+        fixture.adopt_config(&config);
+        fixture.advance_ms(1_000);
+        assert_eq!(fixture.config().epoch, config.epoch);
+        assert_eq!(fixture.quarantined_count(), usize::from(is_suspended_again), "{others}");
+    }
+}
+
+#[test]
 fn data_dir_rejected_by_one_peer_keeps_new_uuid_if_another_accepts_old_one() {
     let mut fixture = Fixture::with_data_dir_announce_verdict(3, None);
     let (number, nonce) = fixture.node.shared.replica.data_dir_identity().incarnations.newest();

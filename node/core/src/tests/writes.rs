@@ -105,20 +105,59 @@ fn fallback_promoted_to_replica_is_sent_record() {
     assert!(is_sent_to(&mut fixture, fallback));
 }
 
-#[test]
-fn coordinating_fallback_counts_own_hint_after_config_change() {
-    let mut fixture = Fixture::new(7);
+/// Returns a key whose first fallback is the node, and stops its owners.
+fn key_for_coordinating_fallback(fixture: &mut Fixture) -> String {
     let cluster = &fixture.node.shared.cluster;
     let key = fixture.find_key(|record_key, owners| {
         cluster.fallbacks_in_owner_site(record_key, node_id(1))[0] == node_id(1)
             && !owners.contains(&node_id(2))
     });
-    stop_other_owners(&mut fixture, &key);
+    stop_other_owners(fixture, &key);
+    key
+}
+
+#[test]
+fn coordinating_fallback_counts_own_hint_after_config_change() {
+    let mut fixture = Fixture::new(7);
+    let key = key_for_coordinating_fallback(&mut fixture);
     fixture.hold_disk_completions();
     fixture.adopt_config(&fixture.config().with_data_dir_ids(&[], String::new()));
     let put = fixture.put(&key, |write| write.w = Some(1));
     fixture.release_disk_completions();
     assert_eq!(fixture.expect_written(put).durable_on, ["n1"]);
+}
+
+#[test]
+fn coordinating_fallback_resends_its_second_hint_after_config_change() {
+    let mut fixture = Fixture::new(7);
+    let key = key_for_coordinating_fallback(&mut fixture);
+    let owners = fixture.node.shared.cluster.owners(&fixture.record_key(&key));
+    let put = fixture.put(&key, |write| write.w = Some(2));
+    let (_, id) = fixture.take_replicate_messages()[0];
+    fixture.ack_durable(owners[0], id);
+    fixture.hold_disk_completions();
+    fixture.adopt_config(&fixture.config().with_data_dir_ids(&[], String::new()));
+    fixture.events.clear();
+    fixture.advance_ms(3_000);
+    let me = node_id(1);
+    let is_own_hint =
+        |event: &Event| matches!(event, Event::FallbackUsed { fallback, .. } if *fallback == me);
+    assert!(fixture.events.iter().any(is_own_hint), "the other fallbacks are silent");
+    assert!(fixture.reply_for(put).is_none(), "the second hint is not durable yet");
+    fixture.release_disk_completions();
+    assert_eq!(fixture.expect_written(put).hinted, 1);
+}
+
+#[test]
+fn coordinating_fallback_with_full_disk_is_replaced_again_after_config_change() {
+    let mut fixture = Fixture::new(7);
+    let key = key_for_coordinating_fallback(&mut fixture);
+    fixture.is_disk_full = true;
+    fixture.put(&key, |write| write.w = Some(3));
+    assert_eq!(take_hints(&mut fixture).len(), 3);
+    fixture.is_disk_full = false;
+    fixture.adopt_config(&fixture.config().with_data_dir_ids(&[], String::new()));
+    assert_eq!(take_hints(&mut fixture).len(), 3);
 }
 
 /// Starts a strict-quorum write that must read the key first, while both other replicas report a

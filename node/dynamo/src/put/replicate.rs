@@ -282,13 +282,21 @@ impl ReplicationPhase {
             Ack::Hint { owner } => is_intact(node) && quorum.fallback_counts_for_owner(node, owner),
         });
         // Forget the fallbacks that have not responded, so that they can be asked with the new message id.
+        // This node's own hint stays assigned, unless its disk has rejected it.
+        let keeps_own_hint = !self.rejected_hints.contains_key(&me);
         self.fallbacks.retain(|&node, &owner| {
-            (node == me || self.acks.is_hint_holder(node))
+            ((node == me && keeps_own_hint) || self.acks.is_hint_holder(node))
                 && quorum.fallback_counts_for_owner(node, owner)
         });
         self.quorum = quorum;
         self.sender.rpc = self.sender.rpc.next_round_id();
+        // Unlike its first hint, this node's second one is acknowledged by a message, which has the old id.
+        let awaits_own_hint = self.pending.contains_key(me) && self.fallbacks.contains_key(&me);
         self.pending.clear();
+        if awaits_own_hint {
+            self.start_ack_timers(cx, me);
+            self.send_record(cx, me);
+        }
         self.replicate(cx, None);
     }
 

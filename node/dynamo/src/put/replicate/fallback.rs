@@ -109,9 +109,11 @@ impl ReplicationPhase {
                 self.acks.hint_holders().any(|other| other.0 != holder && other.1 == owner);
             takes_hints && (self.acks.has_replica_ack(owner) || has_twin)
         };
-        let Some((holder, _)) = self.acks.hint_holders().find(is_spare) else {
+        let spare: Nodes =
+            self.acks.hint_holders().filter(is_spare).map(|(holder, _)| holder).collect();
+        if spare.is_empty() {
             return;
-        };
+        }
         // Collect the replicas for which an acknowledgement may still come, from them or from their
         // fallback node.
         let awaited: Vec<NodeId> = self
@@ -120,16 +122,16 @@ impl ReplicationPhase {
             .filter(|(_, copy)| copy.fallback_at.is_some())
             .map(|(node, _)| *self.fallbacks.get(node).unwrap_or(node))
             .collect();
-        let lacking = self.pending.iter().find(|(node, copy)| {
+        let lacking = self.pending.iter().filter(|(node, copy)| {
             let is_overloaded = copy.limit.is_some_and(is_transient_rejection);
             let is_unresponsive = self.quorum.has_voter(**node) && !is_overloaded;
-            let is_near = cx.cluster.site_of(**node) == cx.cluster.site_of(holder);
-            is_unresponsive
-                && is_near
-                && !awaited.contains(node)
-                && !self.acks.has_hint_for_owner(**node)
+            is_unresponsive && !awaited.contains(node) && !self.acks.has_hint_for_owner(**node)
         });
-        let Some((&owner, _)) = lacking else {
+        let with_holder = |owner: NodeId| {
+            let is_near = |node: &NodeId| cx.cluster.site_of(*node) == cx.cluster.site_of(owner);
+            Some((spare.iter().copied().find(is_near)?, owner))
+        };
+        let Some((holder, owner)) = lacking.map(|(node, _)| *node).find_map(with_holder) else {
             return;
         };
         // Change the message id, so that a duplicate acknowledgement of the fallback's first hint
