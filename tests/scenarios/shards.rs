@@ -267,10 +267,9 @@ fn quarantine_of_a_node_spans_its_shards() {
     let mut cluster = sharded_cluster(3, 2, 2);
     cluster.fill_bucket(0, "b", 3, 20);
     cluster.wait(1_000);
-    let mut quarantined = Vec::new();
+    // After a change of their number, two shards can quarantine the same key in the same millisecond.
+    let (key, record) = cluster.world.processes[0].disk.readable(Table::Objects).remove(0);
     for shard in cluster.world.options.shards_of(0) {
-        let disk = &mut cluster.world.processes[shard].disk;
-        let (key, record) = disk.readable(Table::Objects).remove(0);
         let why = QuarantineReason::LostWrites;
         let mut writes = stale_record_quarantine::move_to_quarantine_writes(
             why,
@@ -280,8 +279,7 @@ fn quarantine_of_a_node_spans_its_shards() {
             &record,
         );
         writes.truncate(1);
-        quarantined.push(writes[0].key().clone());
-        disk.commit_now(Command::Write { io_id: IoId(0), writes });
+        cluster.world.processes[shard].disk.commit_now(Command::Write { io_id: IoId(0), writes });
     }
     let list = |cluster: &mut TestCluster| {
         let (mut ids, mut after) = (Vec::new(), None);
@@ -295,10 +293,13 @@ fn quarantine_of_a_node_spans_its_shards() {
             }
         }
     };
-    assert_eq!(list(&mut cluster), quarantined);
-    let discard = MaintenanceRequest::Discard { node: "n1".to_owned(), ids: quarantined };
-    assert_eq!(maintain(&mut cluster, discard), MaintenanceReply::Discard(2));
-    assert!(list(&mut cluster).is_empty());
+    let mut quarantined = list(&mut cluster);
+    assert_eq!(quarantined.len(), 2);
+    while let Some(id) = quarantined.pop() {
+        let discard = MaintenanceRequest::Discard { node: "n1".to_owned(), ids: vec![id] };
+        assert_eq!(maintain(&mut cluster, discard), MaintenanceReply::Discard(1));
+        assert_eq!(list(&mut cluster), quarantined);
+    }
 }
 
 /// Returns three nodes with two shards, of which the ring has one. The others ask to join, as in the server.

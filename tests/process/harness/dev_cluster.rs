@@ -6,7 +6,8 @@ use std::{
     os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
-    sync::LazyLock,
+    sync::{LazyLock, mpsc},
+    thread,
     time::Duration,
 };
 
@@ -16,7 +17,7 @@ use tempfile::TempDir;
 
 use crate::{
     binaries::quorate_bench,
-    command::{CliResult, isolated_command, parse_output, quorate_in, words},
+    command::{CliResult, isolated_command, parse_output, quorate_in, signal, words},
     http::HttpClient,
     orphan_cleanup::Watchdog,
     ports::Ports,
@@ -290,10 +291,21 @@ impl DevCluster {
         result
     }
 
-    /// Runs a command that must fail with this exit code and error code, and with a message.
+    /// Runs a command that must fail with this exit code and error code, and with a message. A command that
+    /// keeps running instead, as `serve` would, is stopped after twice [`WAIT_MAX`].
     #[track_caller]
     pub fn fails(&self, exit: i32, code: &str, args: &[&str]) -> CliResult {
-        let result = self.run(args);
+        let mut command = self.command(args);
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let child = command.spawn().unwrap();
+        let (pid, (ended, has_ended)) = (child.id(), mpsc::channel::<()>());
+        thread::spawn(move || {
+            if has_ended.recv_timeout(2 * WAIT_MAX) == Err(mpsc::RecvTimeoutError::Timeout) {
+                signal(pid, "KILL");
+            }
+        });
+        let result = parse_output(&child.wait_with_output().unwrap());
+        drop(ended);
         let json = &result.json;
         assert_eq!((result.exit, result.code()), (exit, code), "{args:?}: {json}");
         let message = json["error"]["message"].as_str();

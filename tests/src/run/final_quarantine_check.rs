@@ -10,6 +10,7 @@ use quorate_model::storage::{
     Table, format,
     stale_record_quarantine::{self, META_IN_PROGRESS_KEY, QuarantineKey},
 };
+use quorate_ring::Shard;
 use quorate_wire::{MaintenanceReply, MaintenanceRequest, QuarantineRow, Response};
 
 use crate::{
@@ -69,12 +70,20 @@ impl World {
                 break;
             }
         }
-        if let Some(id) = stored.iter().find(|id| !self.is_fully_listed(node, id, rows.get(*id))) {
-            return Err(format!("lists the quarantined record {id:?} as {:?}", rows.get(id)));
+        let row_of = |key: &Bytes| rows.get(&self.row_id(node, key));
+        if let Some(id) = stored.iter().find(|id| !self.is_fully_listed(node, id, row_of(id))) {
+            return Err(format!("lists the quarantined record {id:?} as {:?}", row_of(id)));
         }
         *self.nemesis.counts.entry("quarantined_listed").or_default() += rows.len() as u64;
         stored.truncate(8);
         self.discard_quarantined(node, stored)
+    }
+
+    /// Returns the id of the record with this store key. In a further shard, it begins with the shard's number.
+    fn row_id(&self, node: usize, key: &Bytes) -> Bytes {
+        let (_, shard) = Shard::split_member_name(&self.processes[node].name);
+        let prefix = (shard != Shard::FIRST).then_some(shard.get());
+        prefix.into_iter().chain(key.iter().copied()).collect()
     }
 
     /// Returns whether a quarantined record is listed and, for a plain key, includes all values without a
@@ -112,7 +121,7 @@ impl World {
         }
         let request = MaintenanceRequest::Discard {
             node: self.processes[node].name.clone(),
-            ids: ids.clone(),
+            ids: ids.iter().map(|key| self.row_id(node, key)).collect(),
         };
         if self.await_maintenance(node, request).is_some() {
             for id in ids {

@@ -90,8 +90,7 @@ pub(crate) fn start_maintenance_request(
             }
             let call = DiscardQuarantined { keys: ids };
             call_shards(cx, origin, shards, &call, deadline, |_, counts| {
-                // A shard counts every valid id, whether or not it has the record.
-                Some(MaintenanceReply::Discard(*counts.into_iter().max()?))
+                Some(MaintenanceReply::Discard(counts.into_iter().sum()))
             });
         }
         MaintenanceRequest::TransferShare { percent } => {

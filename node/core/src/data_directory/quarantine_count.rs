@@ -13,7 +13,7 @@ use quorate_model::{
         stale_record_quarantine::{QUARANTINE_KEY_RANGE_END, QUARANTINE_PREFIX, QuarantineKey},
     },
 };
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, Shard};
 use quorate_runtime::{
     context::Cx,
     effect::outbox::{AfterPersistAction, ScanPurpose},
@@ -28,17 +28,27 @@ use crate::data_directory::directory_state::{
     DirectoryTrustState, QuarantineRedundancyCheck, QuarantineScanPurpose,
 };
 
+/// Returns what precedes the store key in the ids of a member's quarantined records. Two shards of a node can
+/// have different records under one key. The prefix of the first shard is empty.
+pub(crate) fn quarantine_id_prefix(cx: &Cx<'_>, member: NodeId) -> Vec<u8> {
+    let (_, shard) = Shard::split_member_name(&cx.cluster.node_name(member));
+    if shard == Shard::FIRST { Vec::new() } else { vec![shard.get()] }
+}
+
 impl DirectoryTrustState {
-    /// Handles a peer's request to delete records from this node's quarantine.
+    /// Handles a peer's request to delete records from this node's quarantine. Ignores the ids of other shards.
     pub(crate) fn drop_quarantined(
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
         id: RpcId,
-        keys: Vec<Bytes>,
+        ids: Vec<Bytes>,
     ) {
-        let ours = keys.into_iter().filter(|key| QuarantineKey::parse(key).is_some());
-        let writes: Vec<Write> = ours
+        let prefix = quarantine_id_prefix(cx, cx.cluster.me);
+        let keys =
+            ids.iter().filter(|id| id.starts_with(&prefix)).map(|id| id.slice(prefix.len()..));
+        let writes: Vec<Write> = keys
+            .filter(|key| QuarantineKey::parse(key).is_some())
             .take(QUARANTINE_ITEMS_MAX)
             .map(|key| Write::Delete { table: Table::Meta, key })
             .collect();

@@ -122,10 +122,8 @@ fn missing_data_volume_does_not_bootstrap_new_cluster() {
     let message = rejected.json["error"]["message"].as_str().unwrap();
     assert!(message.contains("is the volume mounted?"), "{message}");
 
-    fs::remove_dir_all(dev.path("node1/data")).unwrap();
-    // If a corrupt store was moved aside, the volume is mounted, so the error must not blame it.
-    quorate_harness::copy_dir(&dev.path("volume"), &dev.path("node1/data"));
-    fs::rename(dev.path("node1/data/engine"), dev.path("node1/data/engine.refused-1")).unwrap();
+    // If a corrupt store lies beside the empty one, the volume is mounted, so the error must not blame it.
+    quorate_harness::copy_dir(&dev.path("volume/engine"), &dev.path("node1/data/engine.refused-1"));
     let error = dev.fails(1, "internal", &serve).json["error"].to_string();
     assert!(error.contains("corrupt store was moved") && !error.contains("the volume"), "{error}");
 

@@ -25,6 +25,7 @@ use quorate_runtime::{
 use quorate_wire::{MaintenanceReply, QuarantinePage, QuarantineRow};
 
 use super::call_shards;
+use crate::data_directory::quarantine_count::quarantine_id_prefix;
 
 /// Begins a cursor into a further shard, followed by that shard's position and a store key. No key of a
 /// quarantined record begins with it.
@@ -50,9 +51,13 @@ pub(super) fn list_page(
         ..ReadRange::new(RangeReadPurpose::Quarantine, keys, QUARANTINE_ITEMS_MAX)
     };
     let is_last = usize::from(position) + 1 == shards.len();
-    let shard = vec![shards[usize::from(position)]];
-    call_shards(cx, origin, shard, &call, deadline, move |cx, pages| {
+    let shard = shards[usize::from(position)];
+    let prefix = quarantine_id_prefix(cx, shard);
+    call_shards(cx, origin, vec![shard], &call, deadline, move |cx, pages| {
         let mut page = describe_page(cx, pages[0])?;
+        for row in &mut page.rows {
+            row.id = [&prefix, &row.id[..]].concat().into();
+        }
         page.next = match page.next {
             Some(key) if position == 0 => Some(key),
             Some(key) => Some([&[FURTHER_SHARD_TAG, position], &key[..]].concat().into()),
