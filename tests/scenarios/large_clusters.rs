@@ -183,3 +183,22 @@ fn first_status_after_new_epoch_includes_every_member() {
     cluster.wait(10_000);
     assert!(cluster.reports_change_done(1));
 }
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn commit_that_waited_for_reports_beyond_its_timeout_changes_nothing() {
+    let mut cluster = TestCluster::with_options(Options::large(708, NODES, 1));
+    let digest = cluster.stage(0, &[(NodeChange::Join, NODES)]);
+    cluster.wait(5_000);
+    let before = cluster.config().epoch;
+    cluster.world.pause(1); // the commit waits for its report
+    cluster.start_admin(0, commit(&digest).with_timeout(3_000), 3_000);
+    cluster.wait(100);
+    cluster.world.pause(0);
+    cluster.world.resume(1);
+    cluster.wait(4_000);
+    cluster.world.resume(0);
+    cluster.wait(5_000);
+    assert_eq!(cluster.config().epoch, before);
+    cluster.ring_request(0, commit(&digest)).expect("the plan is still valid");
+}

@@ -79,7 +79,7 @@ impl World {
         self.discard_quarantined(node, stored)
     }
 
-    /// Returns the id of the record with this store key. In a further shard, it begins with the shard's number.
+    /// Returns the id of the record with this store key. In a further shard, the shard's number comes first.
     fn row_id(&self, node: usize, key: &Bytes) -> Bytes {
         let (_, shard) = Shard::split_member_name(&self.processes[node].name);
         let prefix = (shard != Shard::FIRST).then_some(shard.get());

@@ -4,7 +4,7 @@
 //! Requests and replies name whole nodes, however many shards they have.
 
 mod hint_report;
-mod quarantine_listing;
+pub(crate) mod quarantine_listing;
 mod repair_status;
 mod top_and_slow_reports;
 pub(crate) mod transfer_share;

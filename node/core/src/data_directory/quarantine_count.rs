@@ -13,7 +13,7 @@ use quorate_model::{
         stale_record_quarantine::{QUARANTINE_KEY_RANGE_END, QUARANTINE_PREFIX, QuarantineKey},
     },
 };
-use quorate_ring::{NodeId, Shard};
+use quorate_ring::NodeId;
 use quorate_runtime::{
     context::Cx,
     effect::outbox::{AfterPersistAction, ScanPurpose},
@@ -24,19 +24,15 @@ use quorate_runtime::{
     replica::Replica,
 };
 
-use crate::data_directory::directory_state::{
-    DirectoryTrustState, QuarantineRedundancyCheck, QuarantineScanPurpose,
+use crate::{
+    admin::maintenance::quarantine_listing::quarantine_id_prefix,
+    data_directory::directory_state::{
+        DirectoryTrustState, QuarantineRedundancyCheck, QuarantineScanPurpose,
+    },
 };
 
-/// Returns what precedes the store key in the ids of a member's quarantined records. Two shards of a node can
-/// have different records under one key. The prefix of the first shard is empty.
-pub(crate) fn quarantine_id_prefix(cx: &Cx<'_>, member: NodeId) -> Vec<u8> {
-    let (_, shard) = Shard::split_member_name(&cx.cluster.node_name(member));
-    if shard == Shard::FIRST { Vec::new() } else { vec![shard.get()] }
-}
-
 impl DirectoryTrustState {
-    /// Handles a peer's request to delete records from this node's quarantine. Ignores the ids of other shards.
+    /// Handles a peer's request to delete quarantined records. Ignores the ids of other shards.
     pub(crate) fn drop_quarantined(
         &mut self,
         cx: &mut Cx<'_>,

@@ -71,13 +71,7 @@ impl Components {
         let cx = &mut shared.cx();
         let change = match request {
             Request::RingChange(request) => {
-                let reports = &mut self.reports;
-                if !self
-                    .polling
-                    .defer_until_reports_arrive(cx, reports, origin, principal, &request)
-                {
-                    self.run_ring_command(cx, origin, principal, &request)?;
-                }
+                self.start_ring_command(cx, origin, principal, request)?;
                 None
             }
             Request::Bucket(request) => bucket_changes::on_request(cx, origin, request)?,

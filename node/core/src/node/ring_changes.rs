@@ -22,7 +22,7 @@ use crate::{
     node::components::Components,
     ring_changes::{
         commands::RingCommandHandler,
-        planner::{PlanningResult, RequestAwaitingPlan},
+        planner::{OperatorRequest, PlanningResult},
         rebalance::{node_rebuild, phases},
         transfer::plan::TransferReason,
     },
@@ -31,11 +31,8 @@ use crate::{
 impl Components {
     /// Starts any transfer, cleanup, rebuild or next ring change phase whose preconditions are met.
     pub(super) fn start_due_ring_change_work(&mut self, cx: &mut Cx<'_>) {
-        for ready in self.polling.take_ready_requests(cx, &self.reports) {
-            let result = self.run_ring_command(cx, ready.origin, &ready.principal, &ready.request);
-            if let Err(error) = result {
-                cx.reply(ready.origin, Response::Error(error));
-            }
+        for request in self.polling.take_ready_requests(cx, &self.reports) {
+            self.resume_ring_command(cx, &request);
         }
         self.directory.quarantine_on_rejoin(cx);
         if cx.replica.is_quarantining_records() {
@@ -134,29 +131,51 @@ impl Components {
         );
     }
 
-    pub(super) fn run_ring_command(
+    /// Runs an operator's request, unless it first has to wait for reports.
+    pub(super) fn start_ring_command(
         &mut self,
         cx: &mut Cx<'_>,
         origin: Origin,
         principal: &Principal,
-        request: &WithTimeout<RingRequest>,
+        request: WithTimeout<RingRequest>,
     ) -> Result<(), ErrorBody> {
-        let deadline = cx.cluster.request_deadline(request.timeout_ms);
-        self.run_ring_command_until(cx, origin, principal, &request.action, deadline)
+        let request = OperatorRequest {
+            origin,
+            principal: principal.clone(),
+            deadline: cx.cluster.request_deadline(request.timeout_ms),
+            action: request.action,
+        };
+        match self.polling.defer_until_reports_arrive(cx, &mut self.reports, request) {
+            Some(request) => self.run_ring_command(cx, &request),
+            None => Ok(()),
+        }
     }
 
-    fn run_ring_command_until(
+    /// Continues a request that has waited for reports or for a plan.
+    fn resume_ring_command(&mut self, cx: &mut Cx<'_>, request: &OperatorRequest) {
+        // The operator has given up, and must not be surprised by a late commit.
+        let result = if request.deadline < cx.now.mono {
+            let message = "collecting reports or computing the plan took longer than the timeout";
+            Err(ErrorBody::new(ErrorCode::Unavailable, message)
+                .with_outcome_text("; nothing was changed")
+                .with_advice("Try again with a longer timeout"))
+        } else {
+            self.run_ring_command(cx, request)
+        };
+        if let Err(error) = result {
+            cx.reply(request.origin, Response::Error(error));
+        }
+    }
+
+    fn run_ring_command(
         &mut self,
         cx: &mut Cx<'_>,
-        origin: Origin,
-        principal: &Principal,
-        action: &RingRequest,
-        deadline: Instant,
+        request: &OperatorRequest,
     ) -> Result<(), ErrorBody> {
         let command = RingCommandHandler {
-            origin,
-            principal,
-            deadline,
+            origin: request.origin,
+            principal: &request.principal,
+            deadline: request.deadline,
             own_progress: &self.own_ring_change_progress(cx),
             staging: &mut self.staging,
             planner: &mut self.planner,
@@ -164,7 +183,7 @@ impl Components {
             directory: &mut self.directory,
             reports: &self.reports,
         };
-        command.run(cx, &mut self.operations, action)
+        command.run(cx, &mut self.operations, &request.action)
     }
 
     /// Continues the requests that have waited for a computation.
@@ -173,19 +192,8 @@ impl Components {
             PlanningResult::Plan(plan) => self.planner.on_plan_computed(plan),
             PlanningResult::Response(origin, response) => return cx.reply(origin, *response),
         };
-        for RequestAwaitingPlan { origin, principal, action, deadline } in waiting {
-            // The operator has given up, and must not be surprised by a late commit.
-            let result = if deadline < cx.now.mono {
-                let message = "computing the plan took longer than the timeout";
-                Err(ErrorBody::new(ErrorCode::Unavailable, message)
-                    .with_outcome_text("; nothing was changed")
-                    .with_advice("Try again with a longer timeout"))
-            } else {
-                self.run_ring_command_until(cx, origin, &principal, &action, deadline)
-            };
-            if let Err(error) = result {
-                cx.reply(origin, Response::Error(error));
-            }
+        for request in waiting {
+            self.resume_ring_command(cx, &request);
         }
         self.operations.register_spawned(cx);
     }

@@ -25,7 +25,7 @@ use crate::{
     data_directory::directory_state::DirectoryTrustState,
     ring_changes::{
         plan_reply::respond_with_plan,
-        planner::{Planner, RequestAwaitingPlan},
+        planner::{OperatorRequest, Planner},
         reports::{LiveVoterCount, ProgressReports},
         staging::{RingChangeStaging, conflict_error, invalid_argument_error},
         status::ring_status,
@@ -91,7 +91,7 @@ impl RingCommandHandler<'_> {
         action: &RingRequest,
     ) -> Result<Option<Arc<ChangePlan>>, ErrorBody> {
         let inputs = self.staging.plan_inputs(cx)?;
-        let request = RequestAwaitingPlan {
+        let request = OperatorRequest {
             origin: self.origin,
             principal: self.principal.clone(),
             action: action.clone(),

@@ -70,9 +70,9 @@ pub(crate) struct ComputedPlan {
     plan: Result<Arc<ChangePlan>, PlanError>,
 }
 
-/// An operator's request that needs the plan.
+/// An operator's request about the ring, which may have to wait for reports and for the plan.
 #[derive(Debug)]
-pub(crate) struct RequestAwaitingPlan {
+pub(crate) struct OperatorRequest {
     pub(crate) origin: Origin,
     pub(crate) principal: Principal,
     pub(crate) action: RingRequest,
@@ -84,7 +84,7 @@ pub(crate) struct RequestAwaitingPlan {
 pub(crate) struct Planner {
     latest: Option<ComputedPlan>,
     /// Not empty exactly while a computation runs. Bounded by the node's limit on open requests.
-    waiting: Vec<RequestAwaitingPlan>,
+    waiting: Vec<OperatorRequest>,
 }
 
 impl Planner {
@@ -93,7 +93,7 @@ impl Planner {
         &mut self,
         cx: &mut Cx<'_>,
         inputs: PlanInputs,
-        request: RequestAwaitingPlan,
+        request: OperatorRequest,
     ) -> Result<Option<Arc<ChangePlan>>, PlanError> {
         if let Some(latest) = self.latest.as_ref().filter(|latest| latest.inputs == inputs) {
             return latest.plan.clone().map(Some);
@@ -109,7 +109,7 @@ impl Planner {
     }
 
     /// Remembers a plan, and returns the requests that must start again.
-    pub(crate) fn on_plan_computed(&mut self, plan: ComputedPlan) -> Vec<RequestAwaitingPlan> {
+    pub(crate) fn on_plan_computed(&mut self, plan: ComputedPlan) -> Vec<OperatorRequest> {
         self.latest = Some(plan);
         mem::take(&mut self.waiting)
     }

@@ -14,7 +14,7 @@ use quorate_model::{
         stale_record_quarantine::{self, QuarantineKey},
     },
 };
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, Shard};
 use quorate_runtime::{
     context::{Cx, Origin},
     message::{
@@ -25,11 +25,17 @@ use quorate_runtime::{
 use quorate_wire::{MaintenanceReply, QuarantinePage, QuarantineRow};
 
 use super::call_shards;
-use crate::data_directory::quarantine_count::quarantine_id_prefix;
 
 /// Begins a cursor into a further shard, followed by that shard's position and a store key. No key of a
 /// quarantined record begins with it.
 const FURTHER_SHARD_TAG: u8 = 0xff;
+
+/// Returns what precedes the store key in the ids of a member's quarantined records. Two shards of a node can
+/// have different records under one key. The prefix of the first shard is empty.
+pub(crate) fn quarantine_id_prefix(cx: &Cx<'_>, member: NodeId) -> Vec<u8> {
+    let (_, shard) = Shard::split_member_name(&cx.cluster.node_name(member));
+    if shard == Shard::FIRST { Vec::new() } else { vec![shard.get()] }
+}
 
 /// Responds with the page that begins at `cursor`. The `shards` of a node are listed one after another.
 pub(super) fn list_page(

@@ -9,15 +9,16 @@ use std::time::Duration;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Phase};
 use quorate_runtime::{
-    context::{Cx, Origin},
+    context::Cx,
     message::{
-        Principal, RpcId,
+        RpcId,
         ring_change::{RingChangeProgress, RingMessage},
     },
 };
-use quorate_wire::{RingRequest, WithTimeout};
+use quorate_wire::RingRequest;
 
 use super::ProgressReports;
+use crate::ring_changes::planner::OperatorRequest;
 
 /// The id of a report that asks for one in return.
 const POLL_RPC_ID: RpcId = RpcId(1);
@@ -38,11 +39,9 @@ pub(crate) struct ProgressPoller {
 
 /// An operator's request that waits for reports.
 #[derive(Debug)]
-pub(crate) struct RequestAwaitingReports {
-    pub(crate) origin: Origin,
-    pub(crate) principal: Principal,
-    pub(crate) request: WithTimeout<RingRequest>,
-    deadline: Instant,
+struct RequestAwaitingReports {
+    request: OperatorRequest,
+    until: Instant,
 }
 
 impl ProgressPoller {
@@ -75,34 +74,24 @@ impl ProgressPoller {
         self.next_poll_at = None;
     }
 
-    /// Queues an operator's request if it has to wait for reports. Returns true if it was queued.
+    /// Queues an operator's request if it has to wait for reports, and otherwise returns it.
     pub(crate) fn defer_until_reports_arrive(
         &mut self,
         cx: &Cx<'_>,
         reports: &mut ProgressReports,
-        origin: Origin,
-        principal: &Principal,
-        request: &WithTimeout<RingRequest>,
-    ) -> bool {
+        request: OperatorRequest,
+    ) -> Option<OperatorRequest> {
         let needs_reports = matches!(
             request.action,
             RingRequest::Plan | RingRequest::Commit { .. } | RingRequest::Transfers
         );
         if !needs_reports || !self.poll_for_operator_request(cx, reports) {
-            return false;
+            return Some(request);
         }
         // Spend at most a quarter of the request's timeout on waiting for reports.
-        let mut request = request.clone();
-        let share_ms = request.timeout_ms / 4;
-        request.timeout_ms -= share_ms;
-        let wait = Duration::from_millis(share_ms.into()).min(cx.limits.status_wait);
-        self.waiting.push(RequestAwaitingReports {
-            origin,
-            principal: principal.clone(),
-            request,
-            deadline: cx.now.mono + wait,
-        });
-        true
+        let wait = (request.deadline.since(cx.now.mono) / 4).min(cx.limits.status_wait);
+        self.waiting.push(RequestAwaitingReports { request, until: cx.now.mono + wait });
+        None
     }
 
     /// Polls for an operator. Returns true if reports are still missing.
@@ -126,15 +115,15 @@ impl ProgressPoller {
         &mut self,
         cx: &Cx<'_>,
         reports: &ProgressReports,
-    ) -> Vec<RequestAwaitingReports> {
+    ) -> Vec<OperatorRequest> {
         let has_all = !self.waiting.is_empty() && !lacks_reports(cx, reports);
         let is_ready =
-            |waiting: &mut RequestAwaitingReports| has_all || waiting.deadline <= cx.now.mono;
-        self.waiting.extract_if(.., is_ready).collect()
+            |waiting: &mut RequestAwaitingReports| has_all || waiting.until <= cx.now.mono;
+        self.waiting.extract_if(.., is_ready).map(|waiting| waiting.request).collect()
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
-        self.waiting.iter().map(|waiting| waiting.deadline).min()
+        self.waiting.iter().map(|waiting| waiting.until).min()
     }
 
     fn is_polling_for_operator(&self, now: Instant) -> bool {
