@@ -385,3 +385,28 @@ fn absent_key_stops_counting_as_corrupt_after_refill() {
     let gauges = cluster.world.processes[a].gauges();
     assert!(gauges.iter().any(|gauge| gauge.name == "damages" && gauge.value == 0));
 }
+
+/// A write that a full disk rejects leaves no suspect record, so no recovery would clear the key's corrupt state.
+#[test]
+fn absent_key_stops_counting_as_corrupt_after_rejected_write() {
+    let mut cluster = TestCluster::new(262);
+    let [a, b, c] = [0, 1, 2].map(|position| cluster.owner(KEY, position));
+    // The refill waits for C.
+    cluster.world.isolate(c);
+    cluster.wait(5_000);
+    cluster.world.lose_block(a, KEY);
+    cluster.wait(1_000);
+    for process in &mut cluster.world.processes {
+        process.disk.set_full(true);
+    }
+    assert!(cluster.put(b, KEY, None).1.code().is_some(), "all disks are full");
+    cluster.wait(30_000);
+    for process in &mut cluster.world.processes {
+        process.disk.set_full(false);
+    }
+    cluster.world.network.restore_links();
+    cluster.wait(20_000);
+    assert!(cluster.world.record(a, KEY).is_none(), "no replica has stored the write");
+    let gauges = cluster.world.processes[a].gauges();
+    assert!(gauges.iter().any(|gauge| gauge.name == "damages" && gauge.value == 0));
+}

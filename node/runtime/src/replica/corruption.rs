@@ -123,6 +123,13 @@ impl CorruptionTracker {
         }
     }
 
+    /// Stops tracking an unreadable record that the store has refused to overwrite. Its key may lie in a lost
+    /// token range and never have existed, so nothing else would clear it. The next access detects corruption
+    /// again.
+    pub(super) fn on_overwrite_rejected(&mut self, location: &Location) {
+        self.on_record_repaired(location);
+    }
+
     /// Stops tracking the unreadable keys in a lost token range that is now recovered. Most never existed, so
     /// no write would ever clear them. If one is really corrupt, the next access detects that again.
     pub(super) fn on_lost_range_recovered(&mut self, gap: LostTokenRange) {

@@ -180,6 +180,9 @@ impl Replica {
             let (mut entry, rejected) = self.take_key_and_oldest_write(&location, io_id);
             if entry.writes.is_empty() {
                 entry.latest = entry.durable.clone();
+                if matches!(entry.durable, LocalRecord::Unreadable) {
+                    self.corruptions.on_overwrite_rejected(&location);
+                }
                 if entry.unread.take().is_some() {
                     self.queue_store_read(io_ids, location.clone(), false);
                 }
