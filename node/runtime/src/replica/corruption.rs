@@ -123,7 +123,7 @@ impl CorruptionTracker {
         }
     }
 
-    /// Stops tracking an unreadable record that the store has refused to overwrite. Its key may lie in a lost
+    /// Stops tracking an unreadable record that the store could not overwrite. Its key may lie in a lost
     /// token range and never have existed, so nothing else would clear it. The next access detects corruption
     /// again.
     pub(super) fn on_overwrite_rejected(&mut self, location: &Location) {
