@@ -342,15 +342,21 @@ impl Node {
         member: &Member,
     ) -> Result<JoinResponse, ErrorBody> {
         self.shared.set_time(now);
-        if !self.state_view().is_ready()
-            || self.state_view().awaits_join_approval(self.shared.cluster.me)
-        {
-            let message = "this node is not ready yet; try again, or try another node";
-            return Err(ErrorBody::new(ErrorCode::Unavailable, message));
+        if !self.components.directory.needs_member_to_form(&self.shared.cx(), member.id) {
+            self.check_ready_for_joiners()?;
         }
         let response = self.shared.cluster.on_join_request(&mut self.shared.out, member)?;
         self.components.drain_queues(&mut self.shared);
         Ok(response)
+    }
+
+    fn check_ready_for_joiners(&self) -> Result<(), ErrorBody> {
+        let view = self.state_view();
+        if !view.is_ready() || view.awaits_join_approval(self.shared.cluster.me) {
+            let message = "this node is not ready yet; try again, or try another node";
+            return Err(ErrorBody::new(ErrorCode::Unavailable, message));
+        }
+        Ok(())
     }
 
     /// Records whether the configuration of a node that has asked to join says `weight = 1`.
@@ -371,7 +377,9 @@ impl Node {
         member: &Member,
         message: &str,
     ) -> Result<JoinResponse, ErrorBody> {
+        // A node whose cluster has not formed knows nothing about the data in that store.
         let response = self.handle_join_request(now, member);
+        let response = self.check_ready_for_joiners().and(response);
         self.shared.cluster.record_unopenable_store(member.id, message);
         Ok(JoinResponse {
             report: Some(self.state_view().fitness_as_rebuild_source()),

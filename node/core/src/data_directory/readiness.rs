@@ -42,6 +42,15 @@ impl DirectoryTrustState {
         (knows_buckets && (has_quorum || lacks_majority)) || waited(wait * READY_TIMEOUT_FACTOR)
     }
 
+    /// True if this node should send its ring to the initial member `node`, although it is not ready. After a
+    /// total loss, the operator lets one node create the cluster anew, and the others wait for its ring. The
+    /// delay lets a running cluster reject this node first.
+    pub(crate) fn needs_member_to_form(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+        !has_formed(&cx.cluster.config)
+            && cx.cluster.config.ring.member(node).is_some()
+            && self.registration.started_at + cx.limits.registration_wait <= cx.now.mono
+    }
+
     /// True if the members that satisfy `counts_peer` are a majority of the ring, or of a site that can work
     /// alone. `counts_self` says whether to count this node.
     fn is_ring_or_site_majority(

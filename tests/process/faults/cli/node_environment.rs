@@ -142,6 +142,20 @@ fn missing_data_volume_does_not_bootstrap_new_cluster() {
 }
 
 #[test]
+fn one_member_can_create_the_cluster_anew_after_total_loss() {
+    let dev = DevCluster::start();
+    dev.ok(&["put", "default", "k", "v", "--w", "3"]);
+    dev.ok(&["dev", "stop"]);
+    for number in 1..=3 {
+        fs::remove_dir_all(dev.path(&format!("node{number}/data"))).unwrap();
+    }
+    fs::remove_file(dev.path("node1/node.joined")).unwrap();
+    dev.ok(&["dev", "--detach"]);
+    dev.retry(&["put", "default", "new", "v", "--w", "3"]);
+    assert_eq!(dev.run(&["get", "default", "k"]).exit, 3);
+}
+
+#[test]
 fn dev_fresh_reuses_previous_ports() {
     let dev = DevCluster::start();
     dev.ok(&["put", "default", "k", "v"]);
