@@ -386,7 +386,7 @@ fn absent_key_stops_counting_as_corrupt_after_refill() {
     assert!(gauges.iter().any(|gauge| gauge.name == "damages" && gauge.value == 0));
 }
 
-/// A write that a full disk rejects leaves no suspect record, so no recovery would clear the key's corrupt state.
+/// A write that a full disk rejects leaves no suspect record, so no recovery would stop tracking the key.
 #[test]
 fn absent_key_stops_counting_as_corrupt_after_rejected_write() {
     let mut cluster = TestCluster::new(262);
