@@ -413,14 +413,14 @@ impl DevCluster {
 
 impl Drop for DevCluster {
     fn drop(&mut self) {
-        if std::thread::panicking() {
+        if thread::panicking() {
             let logs = (1..).map(|number| self.path(&format!("node{number}/node.log")));
             logs.take_while(|log| log.exists()).for_each(|log| print_log_tail(&log));
         }
         if self.watchdog.is_some() && self.path("client.toml").exists() {
             let stopped = self.output(&["dev", "stop"]);
             assert!(
-                stopped.status.success() || std::thread::panicking(),
+                stopped.status.success() || thread::panicking(),
                 "the cluster stops: {stopped:?}"
             );
         }
