@@ -360,7 +360,7 @@ impl DevCluster {
     /// A node that writes increments its directory's incarnation number within two seconds, and announces it
     /// within two more. The guarantee under test depends on that age, so this sleeps instead of polling.
     pub fn sleep_until_copy_is_stale(&self) {
-        std::thread::sleep(Duration::from_secs(5));
+        thread::sleep(Duration::from_secs(5));
     }
 
     /// Sleeps until all earlier writes are old enough for `restore --replace` to replace them.
@@ -368,7 +368,7 @@ impl DevCluster {
     /// A restore keeps values written after it started, and a delayed response makes its estimate of that
     /// start time too early.
     pub fn sleep_past_restore_margin(&self) {
-        std::thread::sleep(Duration::from_secs(1));
+        thread::sleep(Duration::from_secs(1));
     }
 }
 
