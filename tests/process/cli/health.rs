@@ -57,7 +57,6 @@ fn full_disk_and_removed_members_appear_in_status_and_health() {
     wait_for_condition(&dev, 4, "left_ring", true);
 
     dev.node("kill", 3);
-    dev.retry(&words("ring stage remove n3 --dead"));
     dev.change_ring(&["remove", "n3", "--dead"]);
     dev.node("start", 3);
     wait_for_condition(&dev, 3, "removed", false);
@@ -87,7 +86,6 @@ fn invalid_certificate_is_critical_only_if_peers_reject_it() {
     });
 
     dev.ok(&["dev", "add"]);
-    dev.retry(&words("ring stage join n2"));
     dev.change_ring(&["join", "n2"]);
     issue("--host 127.0.0.1 --expires 1s");
     wait_for_condition(&dev, 1, "certificate_expired", false);

@@ -340,7 +340,8 @@ impl DevCluster {
     /// Stages one ring change, commits it, and waits until the ring is stable.
     #[track_caller]
     pub fn change_ring(&self, change: &[&str]) {
-        self.ok(&[&["ring", "stage"], change].concat());
+        // The node that answers may not have heard yet of a member that has just started or stopped.
+        self.retry(&[&["ring", "stage"], change].concat());
         self.commit_ring().result().unwrap();
         self.ok(&["ring", "wait", "--timeout", "4m"]);
     }

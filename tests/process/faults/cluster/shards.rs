@@ -40,7 +40,6 @@ fn number_of_shards_rises_and_falls_under_writes() {
     let dev = DevCluster::with_shards(1);
     with_writers(&dev, |progress| {
         restart_all_with(&dev, 4, progress);
-        dev.retry(&words("ring stage shards 4"));
         dev.change_ring(&["shards", "4"]);
         // A change cannot end while a node is down, so there is time to abort it.
         dev.node("kill", 3);
