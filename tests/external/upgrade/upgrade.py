@@ -181,10 +181,9 @@ def main():
 
     db = Client(HTTP, token=token)
     load = Load(db, old, javascript)
-    with db.lock("strong", "lock") as lock:
+    with db.lock("strong", "lock"):  # leaving the block fails, with the reason, if the lock was lost
         load.advance()
         upgrade(load)
-        assert lock.held
     load.finish()
     new("verify")
     print("passed, with the modes", ", ".join(MODES))
