@@ -245,7 +245,8 @@ def main():
     say("start Kubernetes")
     cluster.start()
     application = install()
-    for step in [delete_pod, roll, scale_up, scale_down, replace_volume]:
+    # The upgrade comes first, so that the other steps test the new image.
+    for step in [roll, delete_pod, scale_up, scale_down, replace_volume]:
         step(application)
     check_zones()
     say("all checks passed")
