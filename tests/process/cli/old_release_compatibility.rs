@@ -30,7 +30,8 @@ fn use_own_ports(dev: &DevCluster, name: &str) {
     let text = fs::read_to_string(dev.path(name)).unwrap();
     let own = |word: &str| {
         let port: u16 = word.strip_prefix("127.0.0.1:")?.parse().ok()?;
-        let number = port % 100 + 1;
+        // With shards, `quorate dev` leaves 16 QUIC ports to each node.
+        let number = port % 100 / 16 + port % 100 % 16 + 1;
         let address = match port / 100 {
             164 => dev.ports.redis(number),
             174 => dev.ports.quic(number),
@@ -69,7 +70,8 @@ fn check_data(dev: &DevCluster) {
 
 /// Unpacks the cluster of a fixture, and makes it ready to start.
 fn prepare(release: &str) -> DevCluster {
-    let dev = DevCluster::unstarted();
+    let mut dev = DevCluster::unstarted();
+    dev.ports = dev.ports.with_room_for_shards();
     unpack(&dev, release);
     // Renew the fixture's certificates, which may have expired.
     let renew =
@@ -177,4 +179,17 @@ fn cluster_from_0_5_0_starts(engine: &str) {
 #[ignore = "second tier"]
 fn backup_from_0_5_0_restores_into_new_cluster() {
     check_backup("0.5.0-rocksdb"); // a backup does not depend on the engine
+}
+
+quorate_harness::on_each_engine!(cluster_from_0_6_0_starts);
+fn cluster_from_0_6_0_starts(engine: &str) {
+    let dev = start(&format!("0.6.0-{engine}"));
+    check_cluster(&dev);
+    assert_eq!(dev.engine(1), engine);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn backup_from_0_6_0_restores_into_new_cluster() {
+    check_backup("0.6.0-rocksdb");
 }
