@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fs, io::Write as _, path::Path, process::Stdio}
 
 use quorate_harness::{
     DevCluster,
-    cli_output::{export, json_lines},
+    cli_output::{export, json_lines, stdout_of},
     spawn, wait_until, words,
 };
 use serde_json::json;
@@ -66,8 +66,8 @@ fn restore_reads_0_2_0_backup_with_all_modes_and_index() {
     assert_eq!(show("hits")["mode"], "counter");
     assert_eq!(show("chat")["feed_ms"], 3_600_000);
     dev.ok(&words("index wait chat by-author"));
-    let found = dev.output(&words("find chat by-author bo")).stdout;
-    assert!(String::from_utf8(found).unwrap().contains("room"));
+    let found = stdout_of(&dev, "find chat by-author bo");
+    assert!(found.contains("room"), "{found}");
 }
 
 #[test]

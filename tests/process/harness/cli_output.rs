@@ -2,13 +2,11 @@
 
 use serde_json::Value;
 
-use crate::{DevCluster, words};
+use crate::{DevCluster, dev_cluster::successful_output, words};
 
 /// Returns the sorted lines of an export.
 pub fn export(dev: &DevCluster, bucket: &str) -> Vec<String> {
-    let exported = dev.output(&["export", bucket]);
-    let errors = String::from_utf8_lossy(&exported.stderr);
-    assert!(exported.status.success(), "export {bucket}: {errors}");
+    let exported = successful_output(dev.command(&["export", bucket]));
     let text = String::from_utf8(exported.stdout).unwrap();
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
     lines.sort_unstable();
@@ -17,8 +15,7 @@ pub fn export(dev: &DevCluster, bucket: &str) -> Vec<String> {
 
 /// Runs a command that prints lines of JSON, and returns them.
 pub fn json_lines(dev: &DevCluster, line: &str) -> Vec<Value> {
-    let output = dev.output(&words(line));
-    assert!(output.status.success(), "{line}: {output:?}");
+    let output = successful_output(dev.command(&words(line)));
     let text = String::from_utf8(output.stdout).unwrap();
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
@@ -26,7 +23,6 @@ pub fn json_lines(dev: &DevCluster, line: &str) -> Vec<Value> {
 /// Runs a command that must succeed, and returns what it prints.
 #[track_caller]
 pub fn stdout_of(dev: &DevCluster, line: &str) -> String {
-    let output = dev.text_command(&words(line)).output().unwrap();
-    assert!(output.status.success(), "{line}: {output:?}");
+    let output = successful_output(dev.text_command(&words(line)));
     String::from_utf8(output.stdout).unwrap()
 }

@@ -238,6 +238,16 @@ impl DevCluster {
     }
 }
 
+/// Runs a command that must succeed. Its default timeout is [`WAIT_MAX`], so that the result does not depend on
+/// the speed of the machine.
+#[track_caller]
+pub(crate) fn successful_output(mut command: Command) -> Output {
+    command.env("QUORATE_TIMEOUT", format!("{}s", WAIT_MAX.as_secs()));
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{:?}: {output:?}", command.get_args().collect::<Vec<_>>());
+    output
+}
+
 /// Running `quorate` commands.
 impl DevCluster {
     /// Returns a command with text output, as a person would type it.
@@ -280,15 +290,10 @@ impl DevCluster {
         self.run(&[&["--pin", "--node", &self.address(number)], args].concat())
     }
 
-    /// Runs a command that must succeed. Its default timeout is [`WAIT_MAX`], so that the result does not
-    /// depend on the speed of the machine.
+    /// Runs a command that must succeed, and parses its JSON output.
     #[track_caller]
     pub fn ok(&self, args: &[&str]) -> CliResult {
-        let mut command = self.command(args);
-        command.env("QUORATE_TIMEOUT", format!("{}s", WAIT_MAX.as_secs()));
-        let result = parse_output(&command.output().unwrap());
-        assert_eq!(result.exit, 0, "{args:?}: {}", result.json);
-        result
+        parse_output(&successful_output(self.command(args)))
     }
 
     /// Runs a command that must fail with this exit code and error code, and with a message. A command that
