@@ -238,8 +238,8 @@ impl DevCluster {
     }
 }
 
-/// Runs a command that must succeed. Its default timeout is [`WAIT_MAX`], so that the result does not depend on
-/// the speed of the machine.
+/// Runs a command that must succeed. Its default timeout is [`WAIT_MAX`], so that the result does not
+/// depend on the speed of the machine.
 #[track_caller]
 pub(crate) fn successful_output(mut command: Command) -> Output {
     command.env("QUORATE_TIMEOUT", format!("{}s", WAIT_MAX.as_secs()));
@@ -345,7 +345,7 @@ impl DevCluster {
     /// Stages one ring change, commits it, and waits until the ring is stable.
     #[track_caller]
     pub fn change_ring(&self, change: &[&str]) {
-        // The node that answers may not have heard yet of a member that has just started or stopped.
+        // The node that responds may not have heard yet of a member that has just started or stopped.
         self.retry(&[&["ring", "stage"], change].concat());
         self.commit_ring().result().unwrap();
         self.ok(&["ring", "wait", "--timeout", "4m"]);
