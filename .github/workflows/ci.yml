@@ -16,14 +16,14 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:
-      image: rust:1.95-bookworm # .ci/run installs Debian's packages
+      image: rust:1.100-bookworm # .ci/run installs Debian's packages
       # Some tests create namespaces. Stopped nodes need an init process to reap them.
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4 # the same version as in the nightly workflow
         with:
-          node-version: 22.18.0
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2 # .ci/run installs a prebuilt RocksDB from conda-forge
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

@@ -14,14 +14,14 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
-      image: rust:1.95-bookworm # .ci/run installs Debian's packages
+      image: rust:1.100-bookworm # .ci/run installs Debian's packages
       # The step `network` creates network namespaces. Stopped nodes need an init process to reap them.
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4 # Keyv's tests need a newer Node.js than Debian's
         with:
-          node-version: 22.18.0
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2 # .ci/run installs a prebuilt RocksDB from conda-forge
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
@@ -32,7 +32,7 @@ jobs:
 
   seeds:
     runs-on: ubuntu-24.04
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     permissions:
       contents: write # to record failing seeds
     steps:
@@ -51,7 +51,7 @@ jobs:
 
   properties:
     runs-on: ubuntu-24.04
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -60,13 +60,13 @@ jobs:
   mutants:
     runs-on: ubuntu-24.04
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init # reaps stopped nodes
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4
         with:
-          node-version: 22.18.0
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2 # .ci/run installs a prebuilt RocksDB from conda-forge
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

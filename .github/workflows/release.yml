@@ -17,8 +17,8 @@ jobs:
       - uses: actions/checkout@v4
       - name: Install the tools
         run: |
-          rustup toolchain install 1.95 --profile minimal
-          rustup default 1.95
+          rustup toolchain install 1.100 --profile minimal
+          rustup default 1.100
           sudo apt-get update
           sudo apt-get install -y buildah libclang-dev python3-venv
           cargo install --locked cargo-deb cargo-sbom

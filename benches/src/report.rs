@@ -334,7 +334,7 @@ impl RunReport {
 
     /// Returns the reasons why the figures may not mean what they seem to.
     fn warnings(&self) -> Vec<String> {
-        let mut warnings = self.search.as_ref().map(RateSearch::warnings).unwrap_or_default();
+        let mut warnings = self.search.as_ref().map_or_default(RateSearch::warnings);
         warnings.extend_from_slice(&self.failures);
         warnings.extend(self.verification_error.iter().map(|error| {
             format!("the results are unverified, because a read failed after the load: {error}")

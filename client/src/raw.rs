@@ -103,10 +103,9 @@ pub async fn write_batch(
     puts: Vec<Put>,
 ) -> Result<Vec<BatchWriteOutcome>> {
     let count = puts.len();
-    let writes = puts.into_iter().map(|put| WriteRequest {
-        op_id: put.op_id.map(OpId::to_bytes).unwrap_or_default(),
-        ..put.request
-    });
+    let writes = puts
+        .into_iter()
+        .map(|put| WriteRequest { op_id: put.op_id.map_or_default(OpId::to_bytes), ..put.request });
     let request = Request::WriteBatch(WriteBatchRequest {
         bucket: bucket.to_owned(),
         writes: writes.collect(),

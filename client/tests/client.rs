@@ -198,7 +198,7 @@ async fn write_without_response_has_unknown_outcome() {
     let client = cluster.client(LONG_TIMEOUT).await;
     let put = client.bucket("b").put("k", "v").timeout(SHORT_TIMEOUT);
     let error = put.await.unwrap_err();
-    assert!(error.code() == ErrorCode::UnknownOutcome);
+    assert_eq!(error.code(), ErrorCode::UnknownOutcome);
     assert_eq!(error.outcome(), Outcome::Unknown);
     let get = client.bucket("b").get("k").timeout(Duration::from_millis(100));
     assert!(get.await.is_err_and(|error| error.code() == ErrorCode::Unavailable));

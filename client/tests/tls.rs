@@ -192,7 +192,7 @@ async fn client_without_certificate_is_rejected() {
     let node = ca.credentials(CLUSTER_ID, Role::Node, "n1");
     let mut roots = rustls::RootCertStore::empty();
     roots.add(ca.der()).unwrap();
-    let provider = std::sync::Arc::new(rustls::crypto::ring::default_provider());
+    let provider = std::sync::Arc::new(transport::crypto_provider());
     let mut tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()

@@ -131,7 +131,7 @@ proptest! {
                 }
             }
         }
-        let bits = u64::BITS - members.leading_zeros();
+        let bits = members.bit_width();
         prop_assert!(members == 2 || transmissions > 0);
         prop_assert!(transmissions <= 3 * bits + 3);
     }

@@ -8,10 +8,7 @@
 mod movement;
 mod weight_warnings;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io::Cursor,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use self::movement::Movement;
 pub use self::movement::{NodePartitions, RangeOwners, ReplicaMove};
@@ -168,10 +165,6 @@ impl ChangePlan {
     }
 
     /// Returns the [`digest`](Self::digest) of the plan that leads from `old` to `ring`.
-    ///
-    /// # Panics
-    ///
-    /// Never: reading from memory cannot fail.
     #[must_use]
     pub fn digest_of(old: &Ring, ring: &Ring, dead: &[NodeId]) -> String {
         let mut bytes = ring.to_bytes();
@@ -179,8 +172,7 @@ impl ChangePlan {
         for node in dead {
             bytes.extend(node.get().to_le_bytes());
         }
-        let hash = murmur3::murmur3_x64_128(&mut Cursor::new(bytes), 0)
-            .expect("reading from memory cannot fail");
+        let hash = murmur3::murmur3_x64_128_of_slice(&bytes, 0);
         format!("{:012x}", hash & 0xffff_ffff_ffff)
     }
 

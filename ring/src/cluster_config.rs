@@ -7,7 +7,7 @@
 //!
 //! The consensus protocol that chooses each configuration is in `quorate-core`.
 
-use std::{collections::BTreeMap, io::Cursor};
+use std::collections::BTreeMap;
 
 use crate::{
     cluster_version::{ClusterVersion, UpgradeNotFinalized},
@@ -492,14 +492,9 @@ impl ClusterConfig {
     }
 
     /// A hash that identifies this configuration and its whole history.
-    ///
-    /// # Panics
-    ///
-    /// Never: reading from memory cannot fail.
     #[must_use]
     pub fn hash(&self) -> u128 {
-        murmur3::murmur3_x64_128(&mut Cursor::new(self.to_bytes()), 0)
-            .expect("reading from memory cannot fail")
+        murmur3::murmur3_x64_128_of_slice(&self.to_bytes(), 0)
     }
 
     /// Encodes this configuration in the canonical form that is stored, sent and hashed.
@@ -520,7 +515,7 @@ impl ClusterConfig {
         out.extend(self.previous_hash.to_le_bytes());
         out.push(self.phase as u8);
         out.extend(self.base_epoch.get().to_le_bytes());
-        let old = self.old_ring.as_ref().map(Ring::to_bytes).unwrap_or_default();
+        let old = self.old_ring.as_ref().map_or_default(Ring::to_bytes);
         let ring = self.ring.to_bytes();
         for bytes in [&ring, &old, self.note.as_bytes(), &self.buckets, &self.access] {
             out.extend(length_prefix(bytes.len()).to_le_bytes());

@@ -3,7 +3,7 @@
 //! A magic number and a format version precede fixed-width little-endian numbers and length-prefixed text.
 //! The decoder checks every count against its limit and the remaining bytes, and never panics.
 
-use std::{collections::BTreeMap, io::Cursor};
+use std::collections::BTreeMap;
 
 use crate::{
     cluster_version::ClusterVersion,
@@ -72,14 +72,9 @@ impl Ring {
     }
 
     /// Returns a hash that identifies this ring and all its predecessors.
-    ///
-    /// # Panics
-    ///
-    /// Never: reading from memory cannot fail.
     #[must_use]
     pub fn hash(&self) -> u128 {
-        murmur3::murmur3_x64_128(&mut Cursor::new(self.to_bytes()), 0)
-            .expect("reading from memory cannot fail")
+        murmur3::murmur3_x64_128_of_slice(&self.to_bytes(), 0)
     }
 
     /// Decodes a ring that [`to_bytes`](Self::to_bytes) has encoded.

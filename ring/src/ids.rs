@@ -4,7 +4,7 @@
 //! of that name, used in messages and comparisons. A [`NodeUuid`] identifies a data directory, and is part of
 //! every dot (version id). A wiped or cloned directory gets a new one.
 
-use std::{fmt, io::Cursor};
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -23,15 +23,10 @@ pub struct NodeId(u64);
 
 impl NodeId {
     /// The id of the member with this name.
-    ///
-    /// # Panics
-    ///
-    /// Never: reading from memory cannot fail.
     #[must_use]
     pub fn from_name(name: &str) -> Self {
         let (node, shard) = Shard::split_member_name(name);
-        let hash = murmur3::murmur3_x64_128(&mut Cursor::new(node.as_bytes()), 0)
-            .expect("reading from memory cannot fail");
+        let hash = murmur3::murmur3_x64_128_of_slice(node.as_bytes(), 0);
         #[expect(clippy::cast_possible_truncation, reason = "the low half is the id")]
         Self(hash as u64).toggle_shard(shard)
     }
@@ -114,7 +109,7 @@ impl NodeUuid {
         // Encode the hex digits by hand: `fmt` is slow for 128-bit numbers, and every version in a response
         // contains a directory id.
         let mut text = [0; 32];
-        for (pair, byte) in text.chunks_exact_mut(2).zip(self.0.to_be_bytes()) {
+        for (pair, byte) in text.as_chunks_mut::<2>().0.iter_mut().zip(self.0.to_be_bytes()) {
             pair[0] = HEX_DIGITS[usize::from(byte >> 4)];
             pair[1] = HEX_DIGITS[usize::from(byte & 15)];
         }

@@ -31,7 +31,7 @@ use crate::{
 const DEFAULT_REPLICAS: u8 = 3;
 
 /// The nodes that hold the primary replicas of a key.
-pub type Owners = SmallVec<[NodeId; 6]>;
+pub type Owners = SmallVec<NodeId, 6>;
 
 /// The nodes that own a key in one site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,7 +104,7 @@ impl Ring {
     pub fn partition_owners(&self, partition: Partition, placement: Placement) -> Owners {
         let mut owners = Owners::new();
         for site in self.partition_owners_by_site(partition, placement) {
-            owners.extend_from_slice(site.nodes);
+            owners.extend(site.nodes);
         }
         owners
     }

@@ -7,7 +7,7 @@
 //! The seed is no protection against attacks: murmur3 has collisions for every seed. Only admission
 //! control can stop a client that aims its keys at one partition.
 
-use std::{fmt, io::Read};
+use std::fmt;
 
 /// A position on the ring.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -35,11 +35,11 @@ impl Token {
     pub fn for_key(seed: u32, bucket: &str, key: &[u8]) -> Self {
         let bucket = bucket.as_bytes().split(|byte| *byte == b'@').next().unwrap_or_default();
         let length = u16::try_from(bucket.len()).expect("bucket names are short");
-        Self::hash(&mut &[&length.to_le_bytes(), bucket, key].concat()[..], seed)
+        Self::hash(&[&length.to_le_bytes(), bucket, key].concat(), seed)
     }
 
-    fn hash(bytes: &mut impl Read, seed: u32) -> Self {
-        let hash = murmur3::murmur3_x64_128(bytes, seed).expect("reading from memory cannot fail");
+    fn hash(bytes: &[u8], seed: u32) -> Self {
+        let hash = murmur3::murmur3_x64_128_of_slice(bytes, seed);
         #[expect(clippy::cast_possible_truncation, reason = "the low half is the token")]
         Self(hash as u64)
     }
@@ -59,15 +59,23 @@ impl fmt::Display for Token {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Cursor;
-
     use super::*;
 
     #[test]
     fn murmur3_matches_published_test_vector() {
-        let hash = murmur3::murmur3_x64_128(&mut Cursor::new(b"hello"), 0).unwrap();
+        let hash = murmur3::murmur3_x64_128_of_slice(b"hello", 0);
         assert_eq!(hash, 0x5b1e_906a_48ae_1d19_cbd8_a7b3_41bd_9b02);
-        assert_eq!(Token::hash(&mut Cursor::new(b"hello"), 0).get(), 0xcbd8_a7b3_41bd_9b02);
+        assert_eq!(Token::hash(b"hello", 0).get(), 0xcbd8_a7b3_41bd_9b02);
+    }
+
+    /// Release 0.5.0 placed its keys with the streaming function, which is a separate implementation.
+    #[test]
+    fn murmur3_of_slice_equals_that_of_stream() {
+        let bytes: Vec<u8> = (156..=255).collect();
+        for mut input in (0..=bytes.len()).map(|length| &bytes[..length]) {
+            let of_slice = murmur3::murmur3_x64_128_of_slice(input, u32::MAX);
+            assert_eq!(of_slice, murmur3::murmur3_x64_128(&mut input, u32::MAX).unwrap());
+        }
     }
 
     #[test]
@@ -77,7 +85,7 @@ mod tests {
             let mut bytes = vec![u8::try_from(bucket.len()).unwrap(), 0];
             bytes.extend_from_slice(bucket.as_bytes());
             bytes.extend_from_slice(key);
-            let whole = Token::hash(&mut Cursor::new(&bytes), 42);
+            let whole = Token::hash(&bytes, 42);
             assert_eq!(Token::for_key(42, bucket, key), whole);
         }
     }

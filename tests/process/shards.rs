@@ -26,7 +26,6 @@ fn owning_shard(dev: &DevCluster, bucket: &str, key: &str) -> usize {
 }
 
 /// Asserts that `write` makes only the shard that owns the key serve a put.
-#[expect(clippy::float_cmp, reason = "the counts are small integers")]
 fn assert_served_by_owner(
     dev: &DevCluster,
     bucket: &str,

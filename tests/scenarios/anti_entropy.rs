@@ -52,7 +52,7 @@ fn transferred_keys(cluster: &TestCluster) -> u64 {
     let nodes = cluster.world.processes.iter();
     let pairs = nodes.flat_map(|process| {
         let node = process.machine.as_ref();
-        node.map(|node| node.state_view().peer_sync_reports()).unwrap_or_default()
+        node.map_or_default(|node| node.state_view().peer_sync_reports())
     });
     pairs.map(|pair| pair.moved_keys).sum()
 }

@@ -1,7 +1,5 @@
 //! Bulk loads: swaps and rollbacks, including during network partitions and ring changes.
 
-#![expect(clippy::unwrap_used, reason = "anything unexpected fails the test")]
-
 use bytes::Bytes;
 use quorate_model::storage::Table;
 use quorate_ring::Phase;

@@ -5,11 +5,7 @@
 //! cluster, that no live node stays marked down after packet loss ends, and that a slow process rarely causes
 //! healthy nodes to be suspected.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::print_stdout,
-    reason = "a test that prints what it measures"
-)]
+#![expect(clippy::print_stdout, reason = "a test that prints what it measures")]
 
 use std::{collections::BTreeMap, time::Duration};
 

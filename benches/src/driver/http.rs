@@ -52,7 +52,7 @@ impl Http {
     pub(crate) async fn identified(self) -> Self {
         let get = async |path: &str| {
             let response = self.request("GET", &[path], None, &[]).await;
-            response.map(|response| response.json()).unwrap_or_default()
+            response.map_or_default(|response| response.json())
         };
         let cluster = get("/v1/status").await["cluster"]["id"].as_str().map(str::to_owned);
         let bucket = get(&format!("/v1/buckets/{}", self.bucket)).await;

@@ -140,8 +140,8 @@ impl ResultsTable {
                 ratio(|round| round.rate).unwrap_or_default(),
                 ratio(|round| round.servers_cpu).unwrap_or_default(),
                 units::time(median(&own, |round| round.p999)),
-                memory.map(units::size).unwrap_or_default(),
-                amplification.map(|factor| format!("{factor:.1}")).unwrap_or_default(),
+                memory.map_or_default(units::size),
+                amplification.map_or_default(|factor| format!("{factor:.1}")),
             ]
         })
     }

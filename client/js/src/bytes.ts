@@ -22,7 +22,7 @@ export function isBytes(data: unknown): data is Bytes {
 /** Returns a copy, so that retries send the same bytes even if the caller modifies its array. */
 export function bytes(data: Bytes): Binary {
   // UTF-8 cannot encode an unpaired surrogate, so different strings would map to the same bytes.
-  if (typeof data === "string" && /\p{Surrogate}/u.test(data)) {
+  if (typeof data === "string" && !data.isWellFormed()) {
     throw invalid("a string contains an unpaired surrogate; pass bytes instead");
   }
   if (hasBuffer) return Buffer.from(data);

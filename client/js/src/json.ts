@@ -27,8 +27,6 @@ export type JsonObject = { [name: string]: Json };
 
 /** Stops the recursion on a circular value. Far above the nesting depth that a node accepts. */
 const DEPTH_MAX = 100;
-/** An escape, a quote or a number. A pattern for whole strings would overflow the stack on long ones. */
-const TOKEN = /\\.|"|-?\d[\d.eE+-]*/g;
 
 /** Whether the value is a plain object, even one from another realm with its own `Object.prototype`. */
 export const isPlain = (given: unknown): given is Record<string, unknown> =>
@@ -45,16 +43,9 @@ function numberOf(digits: string): number | bigint | Decimal {
 
 /** Throws `SyntaxError`, as `JSON.parse` does. */
 export function decode(text: string, parse = numberOf): Json {
-  const rounded = JSON.parse(text);
-  // Node.js 20 gives revivers no source text, so replace each number with its index in `numbers`.
-  const numbers: Json[] = [];
-  let isInString = false;
-  const indexed = text.replace(TOKEN, (token) => {
-    if (token === '"') isInString = !isInString;
-    return isInString || token === '"' ? token : String(numbers.push(parse(token)) - 1);
-  });
-  if (numbers.every((number) => typeof number === "number")) return rounded;
-  return JSON.parse(indexed, (_, value) => (typeof value === "number" ? numbers[value] : value));
+  const revive = (_: string, value: unknown, context?: { source: string }) =>
+    typeof value === "number" ? parse(context!.source) : value;
+  return JSON.parse(text, revive);
 }
 
 /** Decodes each number as a `Decimal`, which preserves its source text. */

@@ -138,7 +138,7 @@ pub(crate) fn pick_best_node(
     let fastest = lowest_latency(candidates);
     let rank = |one: &Candidate| one.routing_rank(fastest);
     let best = candidates.iter().map(rank).min()?;
-    let mut tied: SmallVec<[usize; 4]> =
+    let mut tied: SmallVec<usize, 4> =
         (0..candidates.len()).filter(|at| rank(&candidates[*at]) == best).collect();
     let nearest = tied.iter().map(|at| candidates[*at].min_rtt).min()?;
     tied.retain(|at| candidates[*at].min_rtt <= nearest + NEARBY_RTT_MARGIN);

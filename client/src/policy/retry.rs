@@ -96,7 +96,7 @@ impl<const CAPACITY: u64, const COST: u64> TokenBucket<CAPACITY, COST> {
     /// Spends one attempt; returns false if the budget is empty.
     pub(crate) fn try_spend(&self) -> bool {
         let spend = |left: u64| left.checked_sub(COST);
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok()
+        self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok()
     }
 }
 

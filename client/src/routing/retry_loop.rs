@@ -125,7 +125,7 @@ struct RetryState<'a> {
     /// The time until which transfers can keep the operation waiting; `None` if they cannot.
     transfer_deadline: Option<Instant>,
     /// The nodes that this operation has tried since its last backoff pause.
-    tried: SmallVec<[Arc<NodeLink>; 2]>,
+    tried: SmallVec<Arc<NodeLink>, 2>,
     /// An earlier attempt of this read that is slow, and stays open while another node is asked.
     slow_attempt: Option<PendingAttempt>,
     backoff: Option<Backoff>,
@@ -494,6 +494,7 @@ impl RetryState<'_> {
 
     /// Connects to a node. If an earlier, slow attempt of this read completes meanwhile, stops connecting and
     /// returns that attempt's response as `Err`.
+    #[expect(clippy::result_large_err, reason = "the response is moved once, and rarely")]
     async fn dial(&mut self, link: &Arc<NodeLink>) -> Result<Arc<NodeConnection>, AttemptResult> {
         let dialling = timeout_at(self.deadline, self.pool.get_or_dial_connection(link.clone()));
         tokio::pin!(dialling);

@@ -166,8 +166,8 @@ pub(crate) struct NodeSelectionInputs {
 /// The nodes collected so far as candidates for a request, each with its connection state.
 #[derive(Default)]
 struct CandidateNodes<'a> {
-    links: SmallVec<[&'a Arc<NodeLink>; DEFAULT_REPLICA_COUNT]>,
-    candidates: SmallVec<[Candidate; DEFAULT_REPLICA_COUNT]>,
+    links: SmallVec<&'a Arc<NodeLink>, DEFAULT_REPLICA_COUNT>,
+    candidates: SmallVec<Candidate, DEFAULT_REPLICA_COUNT>,
 }
 
 impl<'a> CandidateNodes<'a> {

@@ -89,10 +89,9 @@ impl HmacKey for StatelessResetKey {
 }
 
 /// Returns the cryptography of all connections.
-#[allow(
+#[expect(
     deprecated,
-    reason = "newer releases of rustls deprecate `ring` because it has no post-quantum key exchange, but the \
-              alternative would add AWS-LC to every application"
+    reason = "`ring` has no post-quantum key exchange, but AWS-LC would burden every application"
 )]
 pub fn crypto_provider() -> CryptoProvider {
     ring::default_provider()

@@ -51,7 +51,7 @@ async fn batch_operations_succeed_or_fail_individually() {
     let outcomes: Vec<_> = many.iter().map(Result::is_ok).collect();
     assert_eq!(outcomes, [true, false, false, true, true]);
     let error = |at: usize| many[at].clone().unwrap_err();
-    assert!(error(1).code() == ErrorCode::Conflict);
+    assert_eq!(error(1).code(), ErrorCode::Conflict);
     assert_eq!(error(2).outcome(), Outcome::Unknown);
     let ids = many.iter().map(|result| match result {
         Ok(written) => written.op_id,

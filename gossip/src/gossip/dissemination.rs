@@ -101,7 +101,7 @@ impl Gossip {
         {
             updates.push(row.update);
         }
-        let transmit_limit = 3 * (usize::BITS - self.members.len().leading_zeros()) + 3;
+        let transmit_limit = 3 * self.members.len().bit_width() + 3;
         // Fetch two extra updates, because the loop skips those about this node and the receiver.
         for (sent, node) in self.broadcasts.least_sent_updates(PIGGYBACKED_UPDATES_MAX + 2) {
             if updates.len() >= PIGGYBACKED_UPDATES_MAX {

@@ -5,7 +5,7 @@ use smallvec::SmallVec;
 
 /// A map in the order of node ids. It does not allocate for the usual three replicas.
 #[derive(Debug)]
-pub struct NodeMap<V>(SmallVec<[(NodeId, V); 3]>);
+pub struct NodeMap<V>(SmallVec<(NodeId, V), 3>);
 
 impl<V> Default for NodeMap<V> {
     fn default() -> Self {

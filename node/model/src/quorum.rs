@@ -20,10 +20,10 @@ pub use self::threshold::{InheritedFromBucketFlags, QuorumSettings, Threshold};
 use crate::versions::mode;
 
 /// A short list of nodes, such as the owners of a key.
-pub type Nodes = SmallVec<[NodeId; 4]>;
+pub type Nodes = SmallVec<NodeId, 4>;
 
 /// The owners of a key, and how many of them must agree.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Quorum {
     threshold: Threshold,
     /// The key's owners in order of preference. During a ring change, those in the ring that serves reads.
@@ -34,19 +34,7 @@ pub struct Quorum {
     /// The threshold among `joint_owners`. While a bucket's N changes, each ring has its own settings.
     joint_threshold: Threshold,
     /// One group per site and ring. Never empty; the first group is part of `owners`.
-    groups: SmallVec<[SiteVoterGroup; 2]>,
-}
-
-/// Every request clones a quorum, and `SmallVec` would clone its items one by one.
-impl Clone for Quorum {
-    fn clone(&self) -> Self {
-        Self {
-            owners: Nodes::from_slice(&self.owners),
-            joint_owners: Nodes::from_slice(&self.joint_owners),
-            groups: SmallVec::from_slice(&self.groups),
-            ..*self
-        }
-    }
+    groups: SmallVec<SiteVoterGroup, 2>,
 }
 
 impl Quorum {
@@ -183,7 +171,7 @@ impl Quorum {
         let length = |owners: &Nodes| u16::try_from(owners.len()).expect("a ring has few members");
         for (nodes, replicas) in all {
             let start = length(&owners);
-            owners.extend_from_slice(nodes);
+            owners.extend(nodes);
             groups.push(SiteVoterGroup {
                 in_other_ring: false,
                 index_range: (start, length(&owners)),

@@ -82,8 +82,8 @@ pub(crate) fn build_merge_patch<'a>(steps: impl Iterator<Item = &'a KeyCommand>)
     for step in steps {
         let words = step.arguments();
         if step.effect == EffectOnValue::SetsFields {
-            let pairs = words.chunks_exact(2);
-            fields.extend(pairs.filter_map(|pair| Some((text(&pair[0])?, text(&pair[1])))));
+            let pairs = words.as_chunks().0.iter();
+            fields.extend(pairs.filter_map(|[name, value]| Some((text(name)?, text(value)))));
         } else if step.effect == EffectOnValue::RemovesFields {
             fields.extend(words.iter().filter_map(text).map(|name| (name, None)));
         }

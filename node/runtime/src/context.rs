@@ -523,7 +523,7 @@ impl Cx<'_> {
     pub fn reachable_by_latency(&self, replicas: &[NodeId]) -> Nodes {
         let me = self.cluster.me;
         let mut order = Nodes::new();
-        let mut peers = SmallVec::<[_; 4]>::new();
+        let mut peers = SmallVec::<_, 4>::new();
         for &node in replicas.iter().filter(|node| self.cluster.can_reach(**node)) {
             if node == me {
                 order.push(me);

@@ -132,7 +132,7 @@ impl MaintenanceSchedule {
 /// All derived tables of a node, borrowed for one event.
 pub struct DerivedTables<'a> {
     /// Must always be in the same order, because `schedule` identifies tables by position.
-    pub tables: SmallVec<[&'a mut dyn DerivedTable; 5]>,
+    pub tables: SmallVec<&'a mut dyn DerivedTable, 5>,
     /// What the maintenance of each table waits for.
     pub schedule: &'a mut MaintenanceSchedule,
 }

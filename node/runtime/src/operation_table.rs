@@ -67,7 +67,7 @@ fn operation_type_id(operation: &dyn Any) -> TypeId {
 pub struct Operations {
     running: FxHashMap<OpHandle, OperationEntry>,
     by_timeout: Index<Instant>,
-    by_request: FxHashMap<RequestId, SmallVec<[OpHandle; 2]>>,
+    by_request: FxHashMap<RequestId, SmallVec<OpHandle, 2>>,
     /// The order of `TypeId`s differs between builds, so for determinism it must not affect any output.
     by_kind: LiteMap<TypeId, Index<WatchedGcSlots>>,
     proposers: BTreeMap<RecordKey, OpHandle>,

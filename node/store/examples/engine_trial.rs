@@ -360,7 +360,7 @@ fn measure_wall_and_cpu_time<T>(work: impl FnOnce() -> T) -> (T, WallAndCpuTime)
 }
 
 fn cpu_time(clock: ClockId) -> Duration {
-    clock.now().map(Duration::from).unwrap_or_default()
+    clock.now().map_or_default(Duration::from)
 }
 
 /// Returns the CPU time of all other threads of this process.

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The owners of each partition, in no particular order.
-pub(super) type OwnerSets = Vec<SmallVec<[usize; 6]>>;
+pub(super) type OwnerSets = Vec<SmallVec<usize, 6>>;
 
 /// The length of a chain is its loss of value times this, plus its number of exchanges.
 const LENGTH_PER_VALUE: i64 = 1 << (MEMBERS_MAX.ilog2() + 1);
@@ -29,7 +29,7 @@ pub(super) struct NodeValues {
     /// Each node's value in all partitions. It is less than any value in `by_partition`.
     everywhere: Vec<i64>,
     /// The nodes that have an additional value in a partition.
-    by_partition: Vec<SmallVec<[(usize, i64); 6]>>,
+    by_partition: Vec<SmallVec<(usize, i64), 6>>,
 }
 
 impl NodeValues {

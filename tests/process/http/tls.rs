@@ -8,17 +8,17 @@ use std::{
     sync::Arc,
 };
 
+use quorate_client::transport::crypto_provider;
 use quorate_harness::{DevCluster, http::HttpClient, signal, wait_until};
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, StreamOwned,
-    crypto::ring,
     pki_types::{CertificateDer, pem::PemObject as _},
 };
 
 fn client_config_trusting(root: CertificateDer<'static>) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add(root).unwrap();
-    let builder = ClientConfig::builder_with_provider(ring::default_provider().into());
+    let builder = ClientConfig::builder_with_provider(crypto_provider().into());
     let builder = builder.with_safe_default_protocol_versions().unwrap();
     builder.with_root_certificates(roots).with_no_client_auth().into()
 }

@@ -418,7 +418,7 @@ impl World {
                 key,
                 &action,
                 self.strong.options.timeout_ms,
-                Some(&self.options.data).filter(|_| self.faults_on),
+                self.faults_on.then_some(&self.options.data),
             ),
             id: None,
             attempts: 0,

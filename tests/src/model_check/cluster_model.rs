@@ -271,7 +271,7 @@ impl ModelState {
         ];
         let result = pool.memoize(ids, call, |pool| {
             let [local, context] = ids.map(|id| pool.version_set(id));
-            let mut request = request(write, context.map(VersionSet::context).unwrap_or_default());
+            let mut request = request(write, context.map_or_default(VersionSet::context));
             request.timestamp =
                 (timestamp_ms != 0).then(|| HlcTimestamp::from_unix_ms(timestamp_ms.into()));
             request.retry = if repeated { RetryStatus::Resent } else { RetryStatus::No };

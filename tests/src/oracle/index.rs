@@ -103,7 +103,7 @@ impl World {
         };
         let mut surplus = Vec::new();
         for node in (0..self.processes.len()).filter(|node| !self.node_loss.dead.contains(node)) {
-            let needed = id.map(|id| self.needed_entries(node, id)).unwrap_or_default();
+            let needed = id.map_or_default(|id| self.needed_entries(node, id));
             let stored = self.processes[node].disk.keys(Table::Index).into_iter();
             surplus.extend(
                 stored

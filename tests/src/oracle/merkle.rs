@@ -22,7 +22,7 @@ pub fn disagreement<'a>(processes: impl IntoIterator<Item = &'a Process>) -> Opt
         for pair in node.state_view().peer_sync_reports() {
             let peer = processes.iter().find(|other| other.id == pair.peer);
             let peer = peer.and_then(|other| other.machine.as_ref());
-            let theirs = peer.map(|peer| peer.state_view().peer_sync_reports()).unwrap_or_default();
+            let theirs = peer.map_or_default(|peer| peer.state_view().peer_sync_reports());
             let theirs = theirs
                 .iter()
                 .find(|their| their.peer == process.id && their.placement == pair.placement);
@@ -93,7 +93,7 @@ fn is_tree_gauge(level: &QueueGauge) -> bool {
 #[must_use]
 pub fn comparisons(process: &Process) -> Vec<u64> {
     let node = process.machine.as_ref();
-    node.map(|node| node.state_view().anti_entropy_session_ids()).unwrap_or_default()
+    node.map_or_default(|node| node.state_view().anti_entropy_session_ids())
 }
 
 /// Returns whether any anti-entropy session in `begun` is still running, or the node serves a peer's.

@@ -104,7 +104,7 @@ impl Feed {
 
     /// Resumes from a saved cursor, or starts from the beginning if `None`.
     pub fn cursor(mut self, saved: Option<&Cursor>) -> Self {
-        self.request.cursor = saved.map(|cursor| cursor.as_bytes().clone()).unwrap_or_default();
+        self.request.cursor = saved.map_or_default(|cursor| cursor.as_bytes().clone());
         self.request.digests.clear();
         self.last_page_digests = 0;
         self

@@ -111,7 +111,7 @@ impl Keys {
     /// Moves past a page with this many keys.
     pub(super) fn advance(&mut self, count: usize, next: Option<Cursor>) {
         self.limit = next.as_ref().map_or(0, |_| self.limit.saturating_sub(count as u64));
-        self.request.cursor = next.map(|next| next.as_bytes().clone()).unwrap_or_default();
+        self.request.cursor = next.map_or_default(|next| next.as_bytes().clone());
     }
 
     /// Returns the keys as a stream, which ends after its first error.

@@ -394,7 +394,7 @@ impl<Out: Send + 'static> Query<Out> {
         let ItemPage { items, next, .. } = self.page_from_reply(self.fetch_raw_page().await?);
         let left = self.limit.saturating_sub(items.len() as u64);
         self.limit = next.as_ref().map_or(0, |_| left);
-        self.request.cursor = next.map(|next| next.as_bytes().clone()).unwrap_or_default();
+        self.request.cursor = next.map_or_default(|next| next.as_bytes().clone());
         Ok(Some(items))
     }
 

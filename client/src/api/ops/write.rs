@@ -563,7 +563,7 @@ impl<Kind> Write<Kind> {
 
     async fn send_request(mut self) -> Result<(WriteReply, OpId)> {
         let client = &self.scope.client;
-        self.request.op_id = self.op_id.map(OpId::to_bytes).unwrap_or_default();
+        self.request.op_id = self.op_id.map_or_default(OpId::to_bytes);
         // A delete that read the key first cannot be repeated exactly: the caller never sees the
         // causal context from that read.
         let is_repeatable = !self.reads_first;

@@ -77,7 +77,7 @@ impl ContextCache {
     /// Returns the causal contexts seen for a key. The next read must be at least as new as each of them.
     pub(crate) fn contexts_for_key(&mut self, name: &BucketKey) -> Vec<ObservedContext> {
         let state = self.keys.get(name);
-        state.map(|state| state.contexts.clone()).unwrap_or_default()
+        state.map_or_default(|state| state.contexts.clone())
     }
 
     /// Records the causal context that a read returned. It replaces `sent`, the contexts that were

@@ -21,11 +21,11 @@ pub(super) fn cleanup_tasks_for_record(
     cluster: &Cluster,
     key: &RecordKey,
     local_state: &LocalRecord,
-) -> SmallVec<[ScheduledTask; 3]> {
+) -> SmallVec<ScheduledTask, 3> {
     let Some(state) = local_state.version_set() else {
         return SmallVec::new();
     };
-    let mut pending: SmallVec<_> = ScheduledTask::timed_tasks_of(state).collect();
+    let mut pending: SmallVec<_, _> = ScheduledTask::timed_tasks_of(state).collect();
     let can_shrink = match state.mode_behavior().compaction_kind() {
         RecordCompactionKind::PruneVector => {
             gc::has_prunable_version_vector(&cluster.limits, state)
@@ -46,7 +46,7 @@ pub(super) fn cleanup_tasks_for_prior_state(
     cluster: &Cluster,
     key: &RecordKey,
     prior: &PriorState,
-) -> SmallVec<[ScheduledTask; 3]> {
+) -> SmallVec<ScheduledTask, 3> {
     match prior {
         PriorState::Read(local_state) => cleanup_tasks_for_record(cluster, key, local_state),
         PriorState::Unread(unread) => unread.cleanup.into_iter().collect(),

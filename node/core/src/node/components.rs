@@ -17,7 +17,6 @@ use quorate_runtime::{
     derived_tables::{DerivedTable, DerivedTables, MaintenanceSchedule},
     operation_table::Operations,
 };
-use smallvec::SmallVec;
 
 use crate::{
     agreement::{ConfigAgreement, bulk_load_leases::BulkLoadLeases, epoch_fencing::EpochFencing},
@@ -141,7 +140,8 @@ impl Components {
             &mut self.feed_logs,
             &mut self.expiry,
         ];
-        let tables = SmallVec::from_buf(tables);
+        #[cfg(not(test))]
+        let tables = tables.into();
         #[cfg(test)]
         let tables = {
             let test_table = self.test_table.as_deref_mut().map(|table| table as _);

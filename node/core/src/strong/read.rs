@@ -137,7 +137,7 @@ impl StrongReadOp {
             self.quorum.shortest_prefix_with_quorum(cx.reachable_by_latency(self.quorum.owners()))
         };
         first.retain(|node| !self.notifiers.contains(node));
-        first.extend_from_slice(&self.notifiers);
+        first.extend(&self.notifiers);
         self.is_before_hedge = true;
         let peers = first.iter().filter(|node| **node != cx.cluster.me);
         // Every slow read raises the tail estimate, so a failed owner would soon be awaited for seconds.
@@ -407,7 +407,7 @@ impl StrongReadOp {
             let message = format!(
                 "a majority of the replicas of key {} did not reach consensus in time \
                  (responded: {}). {advice}",
-                &self.record_key,
+                self.record_key,
                 cx.cluster.node_names(responded).join(", "),
             );
             return cx

@@ -120,7 +120,7 @@ impl BucketDeleter {
         // Retry after the backoff: the store repairs a corrupt file automatically.
         let Ok(page) = page else { return };
         let last = page.last().filter(|_| more);
-        deletion.next_key = last.map(|(key, _)| store_key_successor(key)).unwrap_or_default();
+        deletion.next_key = last.map_or_default(|(key, _)| store_key_successor(key));
         let keys: Vec<_> =
             page.iter().filter_map(|(key, _)| RecordKey::parse_store_key(key)).collect();
         if !keys.is_empty() {

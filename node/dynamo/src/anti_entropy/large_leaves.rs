@@ -192,7 +192,7 @@ impl LargeLeafBackoff {
     /// Returns the leaves that a session which starts at `now` must skip.
     pub(super) fn leaves_to_skip(&mut self, now: Instant) -> BTreeSet<u32> {
         self.0.take_if(|(_, until)| *until <= now);
-        self.0.as_ref().map(|(leaves, _)| leaves.clone()).unwrap_or_default()
+        self.0.as_ref().map_or_default(|(leaves, _)| leaves.clone())
     }
 
     /// Adds the leaves that a session has compared, and prolongs the backoff by the cost of that session.

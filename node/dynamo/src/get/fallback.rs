@@ -122,7 +122,7 @@ impl ReadCoordinator {
             "no replica of key {} responded to {} (replicas: {}), so it is unknown whether the \
              key exists. Try again later, or try another node. A blind write, without a context, \
              is still possible",
-            &self.record_key,
+            self.record_key,
             cx.cluster.node_name(cx.cluster.me),
             cx.cluster.node_names(self.quorum.owners().iter().copied()).join(", "),
         );

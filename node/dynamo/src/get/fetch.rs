@@ -35,7 +35,7 @@ impl ReadCoordinator {
                 order.push(*node);
             }
         }
-        order.extend_from_slice(&self.counted_as_fallbacks);
+        order.extend(&self.counted_as_fallbacks);
         let wait_max = match self.requester {
             // A write discards the result of a read that took too long, and would start all over again.
             ReadRequester::ParentOp { .. } => PRE_READ_AGE_MAX / 2,

@@ -98,7 +98,7 @@ impl ReadCoordinator {
              {})",
             self.replica_response_count(),
             self.quorum.owners().len(),
-            &self.record_key,
+            self.record_key,
             self.quorum.votes_needed(),
             cx.cluster.node_names(others).join(", ")
         );

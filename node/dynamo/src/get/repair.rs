@@ -361,7 +361,7 @@ impl RepairPhase {
         let message = format!(
             "replicas of key {} differ, and fewer than {} of {} could be brought up to date in time \
              ({}). Check these replicas, and try again. A lower r may return stale data",
-            &read.record_key,
+            read.record_key,
             read.repair_quorum.votes_needed(),
             read.quorum.owners().len(),
             errors.join(", "),

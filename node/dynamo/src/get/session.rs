@@ -145,7 +145,7 @@ impl ReadCoordinator {
         let message = format!(
             "no replica of key {} has every version that this session has seen, and {} may still \
              have to deliver one. Try again later, or read without the session",
-            &self.record_key,
+            self.record_key,
             cx.cluster.node_names(nodes).join(" or "),
         );
         ErrorBody::new(ErrorCode::Stale, message)
@@ -159,7 +159,7 @@ impl ReadCoordinator {
              has seen (no response from: {}). Try again when those nodes are back",
             self.quorum_response_count(),
             owners.owners().len(),
-            &self.record_key,
+            self.record_key,
             cx.cluster.node_names(unresponsive).join(", "),
         );
         ErrorBody::new(ErrorCode::Stale, message)

@@ -257,7 +257,7 @@ impl HandoffOp {
                     copy.disposition = Some(LocalCopyAction::Delete(HandoffOutcome::Discarded));
                 }
                 Some(nodes) => {
-                    copy.unconfirmed = Nodes::from_slice(&nodes);
+                    copy.unconfirmed = nodes.as_slice().into();
                     copy.recipients = nodes;
                 }
             }

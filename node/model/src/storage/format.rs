@@ -217,7 +217,7 @@ struct EncodedRecord {
     /// The offset of the first chunk.
     head_bytes: usize,
     /// The offset at which each version ends. An inline value is the last field of its version.
-    version_ends: SmallVec<[usize; 4]>,
+    version_ends: SmallVec<usize, 4>,
 }
 
 /// True if a value is stored as a chunk, in a record with this many siblings.
@@ -225,7 +225,7 @@ const fn is_stored_as_chunk(value: &Bytes, siblings: usize) -> bool {
     value.len() >= if siblings > 1 { CHUNK_BYTES_MIN_WITH_SIBLINGS } else { CHUNK_BYTES_MIN }
 }
 
-fn collect_record_chunks(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
+fn collect_record_chunks(version_set: &VersionSet) -> SmallVec<Bytes, 2> {
     let siblings = version_set.siblings();
     let count = siblings.len();
     let stored = siblings.filter(|_| !version_set.mode_behavior().has_computed_value());

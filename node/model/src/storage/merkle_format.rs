@@ -80,8 +80,8 @@ pub fn parse_tree_row(key: &[u8], mut value: &[u8]) -> Option<TreeRow> {
         return is_ours.then(|| {
             let check = value.get_u64_le();
             let bucket =
-                |mut bytes: &[u8]| (bytes.get_u64_le(), Placement::from_id(bytes.get_u8()));
-            TreeRow::Seal(check, value.chunks_exact(9).map(bucket).collect())
+                |&[hash @ .., id]: &[u8; 9]| (u64::from_le_bytes(hash), Placement::from_id(id));
+            TreeRow::Seal(check, value.as_chunks::<9>().0.iter().map(bucket).collect())
         });
     }
     let leaf = u32::from_be_bytes(key.try_into().ok()?);

@@ -47,7 +47,7 @@ fn chunk_store_key(record: &[u8], hash: u64) -> Bytes {
 pub(super) struct RecordLayout {
     /// The byte range of the body. The head ends with it.
     pub(super) body: Range<usize>,
-    pub(super) chunks: SmallVec<[ChunkByteRange; 2]>,
+    pub(super) chunks: SmallVec<ChunkByteRange, 2>,
 }
 
 impl RecordLayout {
@@ -122,7 +122,7 @@ pub fn chunk_keys(key: &[u8], record: &[u8]) -> impl Iterator<Item = Bytes> {
     listed_chunks(record).into_iter().map(|chunk| chunk_store_key(key, chunk.hash))
 }
 
-fn listed_chunks(record: &[u8]) -> SmallVec<[ChunkByteRange; 2]> {
+fn listed_chunks(record: &[u8]) -> SmallVec<ChunkByteRange, 2> {
     RecordLayout::parse(record).map_or_else(|_| SmallVec::new(), |layout| layout.chunks)
 }
 
@@ -137,7 +137,7 @@ pub fn store_writes_for_record<'a>(
 ) -> Vec<Write> {
     // Reserve space for the update of the record's Merkle leaf, which `anti_entropy` adds to the batch.
     let mut writes = Vec::with_capacity(2);
-    let earlier: SmallVec<[_; 4]> = earlier.collect();
+    let earlier: SmallVec<_, 4> = earlier.collect();
     if let Some(new) = new
         && !has_chunk_flag(new)
         && !earlier.iter().copied().any(has_chunk_flag)
@@ -146,7 +146,7 @@ pub fn store_writes_for_record<'a>(
         return writes;
     }
     let hashes = |chunks: &[ChunkByteRange]| chunks.iter().map(|chunk| chunk.hash).collect();
-    let earlier: SmallVec<[SortedSet<u64>; 2]> =
+    let earlier: SmallVec<SortedSet<u64>, 2> =
         earlier.into_iter().map(|record| hashes(&listed_chunks(record))).collect();
     let layout = new.and_then(|new| RecordLayout::parse_if_chunked(new));
     let chunks = layout.as_ref().map_or(&[][..], |layout| &layout.chunks);

@@ -42,7 +42,7 @@ pub struct Context {
     /// Covers every version that the writer has read.
     pub vector: VersionVector,
     /// The ids of the operations that wrote the versions the writer has read, strictly ascending.
-    pub seen_ops: SmallVec<[OpId; 1]>,
+    pub seen_ops: SmallVec<OpId, 1>,
     /// In last-write-wins buckets: the highest timestamp that the writer has read.
     pub timestamp: Option<HlcTimestamp>,
     /// In counter buckets: the state of each subtotal that the writer has read.
@@ -73,7 +73,7 @@ impl Context {
     /// them.
     #[must_use]
     pub fn new(vector: VersionVector, seen_ops: impl IntoIterator<Item = OpId>) -> Self {
-        let mut seen_ops: SmallVec<[OpId; 1]> = seen_ops.into_iter().collect();
+        let mut seen_ops: SmallVec<OpId, 1> = seen_ops.into_iter().collect();
         seen_ops.sort_unstable();
         seen_ops.dedup();
         seen_ops.truncate(CONTEXT_OP_IDS_MAX);

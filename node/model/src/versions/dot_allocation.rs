@@ -379,7 +379,7 @@ pub fn merge_given_actor_reason(
     }
     // Merge the local state into the received one, which is usually newer and then needs no change.
     let mut version_set = incoming;
-    let reused = local.map(|local| version_set.reused_dots(local)).unwrap_or_default();
+    let reused = local.map_or_default(|local| version_set.reused_dots(local));
     let equals_incoming = match local {
         Some(local) => !version_set.merge_given_reused_dots(local, &reused),
         None => true,

@@ -83,7 +83,7 @@ impl Sibling {
 }
 
 /// The operations that wrote the versions which a merge discards. Usually there is one.
-pub(super) type SupersededOps = SmallVec<[RecentOp; 2]>;
+pub(super) type SupersededOps = SmallVec<RecentOp, 2>;
 
 /// How a record resolves concurrent writes (its bucket's mode), with the state that only this mode has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -311,7 +311,7 @@ impl VersionSet {
         let context = self.context();
         Context {
             values_hash: hash.unwrap_or(0),
-            field_hashes: hash.map(|_| context.field_hashes).unwrap_or_default(),
+            field_hashes: hash.map_or_default(|_| context.field_hashes),
             ..context
         }
     }

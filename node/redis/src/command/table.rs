@@ -264,7 +264,7 @@ fn unknown_command_error(argv: &[Bytes]) -> Reply {
     let excerpt =
         |word: &Bytes| -> String { String::from_utf8_lossy(word).chars().take(128).collect() };
     let quoted = |word| format!("'{}' ", excerpt(word));
-    let name = argv.first().map(excerpt).unwrap_or_default();
+    let name = argv.first().map_or_default(excerpt);
     let arguments: String = argv.iter().skip(1).take(8).map(quoted).collect();
     Reply::error(&format!("unknown command '{name}', with args beginning with: {arguments}"))
 }

@@ -21,7 +21,7 @@ fn set_fields(entry: &mut KeyState, pairs: Args<'_>, name: &str) -> Result<usize
     }
     let mut fields = edit_collection::<Fields>(entry)?;
     let mut new = 0;
-    for pair in pairs.chunks_exact(2) {
+    for pair in pairs.as_chunks::<2>().0 {
         new += usize::from(fields.insert(pair[0].clone(), pair[1].clone()).is_none());
     }
     fields.commit_edit();

@@ -94,13 +94,13 @@ pub(crate) fn zadd(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> 
     if increments && pairs.len() > 2 {
         return Err(Reply::error("INCR option supports a single increment-element pair"));
     }
-    let scores = pairs.chunks_exact(2).map(|pair| parse_score(&pair[0]));
+    let scores = pairs.as_chunks::<2>().0.iter().map(|pair| parse_score(&pair[0]));
     let scores: Vec<f64> = scores.collect::<Result<_, _>>()?;
     let mut members = edit_collection::<ScoresByMember>(entry)?;
     let mut new = 0;
     let mut changed = 0;
     let mut last = None;
-    for (pair, score) in pairs.chunks_exact(2).zip(scores) {
+    for (pair, score) in pairs.as_chunks::<2>().0.iter().zip(scores) {
         let before = members.get(&pair[1]).copied();
         let after = if increments { before.unwrap_or(0.0) + score } else { score };
         if after.is_nan() {

@@ -417,7 +417,7 @@ impl Catalogue {
     /// Returns a strongly consistent bucket's version floor: every write to a key gets a higher version.
     pub fn version_floor(&self, id: BucketId) -> BucketVersionFloor {
         let entry = self.name(id).and_then(|name| self.entries.get(name));
-        entry.map(CatalogueEntry::strong_version_floor).unwrap_or_default()
+        entry.map_or_default(CatalogueEntry::strong_version_floor)
     }
 
     /// True if the writes of some bucket get timestamps from the hybrid clock.

@@ -65,7 +65,7 @@ impl Cluster {
     /// Returns the owners that serve this node's clients: all owners for a strong key, and otherwise the
     /// owners in one site.
     pub fn owners_serving_this_site(&self, record_key: &RecordKey) -> Nodes {
-        Nodes::from_slice(self.quorum_for_local_clients(record_key, Threshold::All).owners())
+        Nodes::from(self.quorum_for_local_clients(record_key, Threshold::All).owners())
     }
 
     /// During a ring change, returns the key's owners in the ring that does not serve reads; a

@@ -124,9 +124,7 @@ fn peers_to_rebuild_from(
             if owners[..] == [me] {
                 let bucket =
                     catalogue.list().into_iter().find(|info| info.placement() == placement);
-                return Err(RebuildBlocker::OnlyReplica(
-                    bucket.map(|info| info.name).unwrap_or_default(),
-                ));
+                return Err(RebuildBlocker::OnlyReplica(bucket.map_or_default(|info| info.name)));
             }
             if owners.contains(&me) {
                 sources.extend(owners.iter().filter(|node| **node != me));

@@ -57,7 +57,7 @@ enum InFlightRequestId {
 #[derive(Debug)]
 struct InFlightRequest {
     timeline: Timeline,
-    operations: SmallVec<[OpHandle; 2]>,
+    operations: SmallVec<OpHandle, 2>,
 }
 
 /// The position of a request in [`RequestTracker::requests`].
@@ -74,7 +74,7 @@ pub struct RequestTracker {
     requests: Vec<InFlightRequest>,
     free_slots: Vec<Slot>,
     open: FxHashMap<InFlightRequestId, Slot>,
-    by_operation: FxHashMap<OpHandle, SmallVec<[Slot; 2]>>,
+    by_operation: FxHashMap<OpHandle, SmallVec<Slot, 2>>,
     next_sweep: Instant,
     /// The parent span for the client request that is submitted next.
     pub next_trace_parent: Option<TraceParent>,

@@ -191,7 +191,7 @@ impl RangePage {
             Some(TransferredRecord {
                 key,
                 record: row.record.clone(),
-                gc_epoch: raised.map(|(_, gc_epoch)| *gc_epoch).unwrap_or_default(),
+                gc_epoch: raised.map_or_default(|(_, gc_epoch)| *gc_epoch),
             })
         };
         self.rows.iter().filter_map(record_of).collect()

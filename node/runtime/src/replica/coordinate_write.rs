@@ -85,7 +85,7 @@ struct NewVersion {
     /// For a document patch: the number of top-level fields added or removed.
     changes: Option<i64>,
     /// The operations that a delta must list. `None` if the write must be replicated as a full record.
-    delta_op_ids: Option<SmallVec<[OpId; 2]>>,
+    delta_op_ids: Option<SmallVec<OpId, 2>>,
     /// True if the other replicas can use an `Overwrite`.
     allows_overwrite: bool,
     /// The limit on the size of the record, in which values that have expired by `now_ms` do not count.
@@ -405,10 +405,10 @@ fn store_retry(
 }
 
 /// Returns the operations that a write adds to a record: those that it replaces, and its own.
-fn op_ids_for_delta(write: &ClientPutOrDelete, replaces_context: bool) -> SmallVec<[OpId; 2]> {
+fn op_ids_for_delta(write: &ClientPutOrDelete, replaces_context: bool) -> SmallVec<OpId, 2> {
     let mut op_ids = SmallVec::new();
     if replaces_context {
-        op_ids.extend_from_slice(&write.context.seen_ops);
+        op_ids.extend(&write.context.seen_ops);
     }
     op_ids.push(write.op);
     op_ids

@@ -17,7 +17,7 @@ pub(super) struct JobGroupIoBatches {
 /// Keys that one command reads.
 #[derive(Debug, Default)]
 pub(super) struct BatchedRead {
-    pub(super) locations: SmallVec<[Location; 1]>,
+    pub(super) locations: SmallVec<Location, 1>,
     /// True if a client is waiting for at least one of the keys.
     pub(super) is_urgent: bool,
 }

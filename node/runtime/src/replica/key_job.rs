@@ -413,7 +413,7 @@ pub(crate) struct WriteInFlight {
 
 /// The callers to notify when a write completes. A caller that is listed with a Paxos vote gets that vote;
 /// the others get [`JobResult::Stored`].
-pub(crate) type WaitingCallers = SmallVec<[(JobRequester, Option<Box<AcceptorVote>>); 1]>;
+pub(crate) type WaitingCallers = SmallVec<(JobRequester, Option<Box<AcceptorVote>>), 1>;
 
 /// A key that has jobs or writes in progress.
 #[derive(Debug)]
@@ -438,7 +438,7 @@ pub(crate) struct ActiveKey {
     pub(crate) latest: LocalRecord,
     pub(crate) durable: LocalRecord,
     /// The writes that the store has not completed, oldest first.
-    pub(crate) writes: SmallVec<[WriteInFlight; 1]>,
+    pub(crate) writes: SmallVec<WriteInFlight, 1>,
     /// The corrupt record on disk, or empty bytes if its state is unknown. The next write stores every chunk
     /// that these bytes do not list, and deletes the listed chunks that are no longer needed.
     pub(crate) corrupt_bytes: Option<Bytes>,
@@ -523,7 +523,7 @@ impl ActiveKey {
 pub(crate) enum StoreWritePurpose {
     Records {
         /// Each record with the bytes charged to the store queue. Sorted when the command is issued.
-        records: SmallVec<[(Location, usize); 1]>,
+        records: SmallVec<(Location, usize), 1>,
         derived_bytes: usize,
     },
     EpochLease {

@@ -104,7 +104,7 @@ impl Replica {
         io_id: IoId,
         records: &'a [(Location, usize)],
     ) -> impl Iterator<Item = PendingRecordWrite<'a>> {
-        let own: SmallVec<[(&RecordKey, &ActiveKey); 4]> = records
+        let own: SmallVec<(&RecordKey, &ActiveKey), 4> = records
             .iter()
             .filter(|(location, _)| !location.is_hint())
             .map(|(location, _)| (&location.key, &*self.active_keys[location]))

@@ -85,7 +85,7 @@ impl Host {
                 }
             }
         }
-        let change = Some(&change).filter(|_| !is_outsider);
+        let change = (!is_outsider).then_some(&change);
         let ring = config.ring_for_reads();
         let report = ClusterReport::new(status, Some(&ring));
         let health = ClusterHealth::assess(&report, Some((&ring, buckets.as_slice())), change);

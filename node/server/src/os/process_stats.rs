@@ -89,7 +89,7 @@ fn parse_idle_ticks(stat: &str) -> Option<u64> {
 /// Returns the CPU time that this thread has used.
 pub(crate) fn thread_cpu_time() -> Duration {
     let time = ClockId::CLOCK_THREAD_CPUTIME_ID.now();
-    time.map(Duration::from).unwrap_or_default()
+    time.map_or_default(Duration::from)
 }
 
 /// User and system time in ticks. The process name in parentheses may contain anything, so count

@@ -99,7 +99,7 @@ impl Readiness {
     /// `None` is treated like a database whose bucket does not exist.
     pub(super) fn check_can_serve_database(&self, database: Option<u32>) -> Result<(), Reply> {
         let bucket = database.map(|number| &self.buckets[number as usize]);
-        let buckets = bucket.map(std::slice::from_ref).unwrap_or_default();
+        let buckets = bucket.map_or_default(std::slice::from_ref);
         self.check_can_serve_buckets(self.host.service_status(), buckets)
     }
 

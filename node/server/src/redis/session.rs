@@ -137,7 +137,7 @@ impl RedisSession {
 
     /// Returns the memory held by the commands queued since `MULTI`.
     pub(super) fn transaction_bytes(&self) -> QueuedBytes {
-        self.transaction.as_ref().map(|open| open.bytes).unwrap_or_default()
+        self.transaction.as_ref().map_or_default(|open| open.bytes)
     }
 
     /// Returns true if the client has authenticated.

@@ -294,7 +294,7 @@ fn moves_within_nodes_lines(plan: &RingPlan) -> Vec<String> {
         format!("{} ({})", moves.len(), if plan.bytes.is_some() { &size } else { "size unknown" })
     });
     let most = plan.nodes.iter().filter_map(|node| node.bytes_in).max();
-    let most = most.map(|bytes| format!(", up to {},", format_size(bytes))).unwrap_or_default();
+    let most = most.map_or_default(|bytes| format!(", up to {},", format_size(bytes)));
     vec![
         format!("{within} move between the shards of a node, and {between} between nodes"),
         format!("each node needs disk space for all that it receives{most} until the change ends"),
@@ -415,7 +415,7 @@ fn transfer_progress_lines(status: &RingStatus) -> Vec<String> {
                 Phase::Stable => reported("being removed".to_owned()),
                 Phase::Moving | Phase::Switched => "kept until the end".to_owned(),
             },
-            row.progress.map(format_progress).unwrap_or_default(),
+            row.progress.map_or_default(format_progress),
         ]
     });
     let mut lines = vec![ring_state_line(status)];

@@ -220,7 +220,7 @@ fn status_lines(report: &ClusterReport, health: &ClusterHealth, detail: Detail) 
         status.epoch,
         status.ring_state,
         nodes.len(),
-        report.observer().map(|name| format!(", as seen by {name}")).unwrap_or_default()
+        report.observer().map_or_default(|name| format!(", as seen by {name}"))
     )];
     lines.extend(if is_summary {
         summary_tables(report)

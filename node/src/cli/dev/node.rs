@@ -272,7 +272,7 @@ impl DevNode {
             "{} is not ready after {} s{}; see {}",
             self.name,
             READY_TIMEOUT.as_secs(),
-            error.map(|line| format!(": {line}")).unwrap_or_default(),
+            error.map_or_default(|line| format!(": {line}")),
             self.log_path()
         );
         Err(Failure::new(ErrorCode::Unavailable, message))

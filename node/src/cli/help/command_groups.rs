@@ -58,7 +58,7 @@ fn top_level_template(grammar: &Grammar) -> String {
         for command in visible().filter(|command| declares(command.get_name())) {
             let name = command.get_name();
             let about = command.get_about();
-            let about = about.map(ToString::to_string).unwrap_or_default();
+            let about = about.map_or_default(ToString::to_string);
             let _ = writeln!(text, "  {literal}{name:width$}{literal:#}  {about}");
         }
     }

@@ -133,7 +133,7 @@ fn print_cheat_sheet(out: &mut CommandOutput) -> Result<(), Failure> {
     out.begin_item_stream();
     for (name, command) in visible_subcommands(&grammar, "") {
         let about = command.get_about();
-        let about = about.map(ToString::to_string).unwrap_or_default();
+        let about = about.map_or_default(ToString::to_string);
         for (at, text) in extract_examples(command).iter().enumerate() {
             let title = if at == 0 { format!("{about}\n") } else { String::new() };
             out.print_item(

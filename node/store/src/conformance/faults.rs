@@ -122,7 +122,7 @@ impl FaultFixture {
     fn scan(&mut self, table: Table) -> Result<Vec<(Bytes, Bytes)>, UnreadableError> {
         let mut items: Vec<(Bytes, Bytes)> = Vec::new();
         loop {
-            let start = items.last().map(|(key, _)| store_key_successor(key)).unwrap_or_default();
+            let start = items.last().map_or_default(|(key, _)| store_key_successor(key));
             let page =
                 self.store.scan(table, &ScanBounds { start, ..ScanBounds::whole_table() })?;
             items.extend(page.items);

@@ -209,7 +209,7 @@ fn read_batch(journal: &[u8]) -> Option<(Vec<SalvagedEntry>, &[u8])> {
         .strip_prefix(JOURNAL_BATCH_TRAILER)?;
     let entries = items.into_iter().map(|(key, value, is_deleted, full_bytes)| {
         let value = match full_bytes {
-            Some(bytes) => lz4_flex::decompress(value, bytes).ok()?,
+            Some(bytes) => lz4_flex::block::decompress(value, bytes).ok()?,
             None => value.to_vec(),
         };
         Some(SalvagedEntry {

@@ -614,7 +614,7 @@ impl MerkleForest {
     fn pause_scan_within_leaf(&mut self, scan: &mut TreeScan, last: RecordKey, replica: &Replica) {
         let first = scan.span.first;
         let states = self.take_record_hashes(scan, LeafRange { first, end: first + 1 }, replica);
-        let mut hashes = scan.partial_leaf.take().map(|(_, hashes)| hashes).unwrap_or_default();
+        let mut hashes = scan.partial_leaf.take().map_or_default(|(_, hashes)| hashes);
         for (record_key, hash) in states.into_iter().filter(|(record_key, _)| *record_key <= last) {
             // Keep a corrupt record separate: the write that repairs it may not know the hash to subtract.
             if hash == self.hasher.hash_corrupt_record(&record_key) {

@@ -21,13 +21,13 @@ use crate::{
 const CALLS_PER_TIMELINE_MAX: usize = 128;
 
 /// A key or name, truncated for reports. Copied, because a slice would pin the request's whole buffer.
-pub(crate) type TruncatedName = SmallVec<[u8; 36]>;
+pub(crate) type TruncatedName = SmallVec<u8, 36>;
 
 /// Truncates `bytes` to [`REPORT_FIELD_BYTES_MAX`] at a UTF-8 boundary. An appended hash distinguishes keys
 /// that differ only in the truncated part.
 pub(super) fn truncate_for_report(bytes: &[u8]) -> TruncatedName {
     if bytes.len() <= REPORT_FIELD_BYTES_MAX {
-        return TruncatedName::from_slice(bytes);
+        return TruncatedName::from(bytes);
     }
     let is_boundary = |at: &usize| bytes.get(*at).is_none_or(|byte| byte & 0xc0 != 0x80);
     let end = (REPORT_FIELD_BYTES_MAX - 3..=REPORT_FIELD_BYTES_MAX).rfind(is_boundary);
@@ -191,7 +191,7 @@ pub struct Timeline {
     /// When the response was sent.
     pub ended: Instant,
     /// The request's calls to replicas and to the disk; at most 128.
-    pub calls: SmallVec<[CallTiming; 4]>,
+    pub calls: SmallVec<CallTiming, 4>,
     /// Present if the request is traced.
     pub trace: Option<TraceSpanContext>,
     error: Option<ErrorCode>,

@@ -28,10 +28,10 @@ const STALLED_FEED_PAGES_MAX: u32 = 20;
 
 /// Returns a feed cursor for all future changes. `None` if the bucket has no feed, or the request fails.
 pub(super) async fn current_feed_cursor(client: &Client, bucket: &BucketInfo) -> Option<Cursor> {
-    let mut feed = Some(client.bucket(&bucket.name).feed())
-        .filter(|_| bucket.feed_ms > 0)?
-        .from_now()
-        .wait(Duration::ZERO);
+    if bucket.feed_ms == 0 {
+        return None;
+    }
+    let mut feed = client.bucket(&bucket.name).feed().from_now().wait(Duration::ZERO);
     Some(feed.next().await.ok()?.cursor)
 }
 
@@ -91,7 +91,7 @@ async fn has_run_since(client: &Client, began: &str) -> bool {
     let Some(elapsed) = time.and_then(|time| elapsed_since_timestamp(began, time.now_ms())) else {
         return false;
     };
-    let nodes = client.admin().status().await.map(|status| status.nodes).unwrap_or_default();
+    let nodes = client.admin().status().await.map_or_default(|status| status.nodes);
     nodes.iter().any(|node| node.version.is_some() && elapsed.as_secs() <= node.uptime_seconds)
 }
 

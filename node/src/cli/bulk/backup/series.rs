@@ -343,7 +343,7 @@ pub(super) fn select_backup(
             return target.child(&backup.name).open();
         }
     }
-    let limit = before_ms.map(|ms| format!(" before {}", rfc3339(ms))).unwrap_or_default();
+    let limit = before_ms.map_or_default(|ms| format!(" before {}", rfc3339(ms)));
     let message = format!("there is no backup in {} that was complete{limit}", target.name());
     Err(Failure::new(ErrorCode::NotFound, message))
 }

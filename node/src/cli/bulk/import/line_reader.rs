@@ -492,7 +492,7 @@ fn row_key(
 ) -> Result<Name, String> {
     let cell = |at: usize| {
         let text = row.get(at).filter(|text| !text.is_empty()).cloned();
-        text.ok_or_else(|| format!("column {:?} is empty", &names[at]))
+        text.ok_or_else(|| format!("column {:?} is empty", names[at]))
     };
     Ok(Name::new(cell(key)?, sort.map(cell).transpose()?.unwrap_or_default()))
 }

@@ -35,7 +35,7 @@ pub(super) struct PersistedHashes {
     /// The batch of leaf hashes that is being written.
     pub(super) pending_save: Option<LeafHashWriteInFlight>,
     /// While a batch is staged: each record's change to the current leaf's hash, or `None` if uncertain.
-    pub(super) staged_deltas: SmallVec<[Option<(Placement, u64)>; 4]>,
+    pub(super) staged_deltas: SmallVec<Option<(Placement, u64)>, 4>,
 }
 
 /// A batch of leaf hashes that is being written.

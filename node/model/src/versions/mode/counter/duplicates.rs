@@ -33,13 +33,13 @@ pub struct DuplicateIncrementDots {
     /// The newest time among its copies, in Unix milliseconds.
     pub at_ms: u64,
     /// The dots of its copies, strictly ascending.
-    pub dots: SmallVec<[Dot; 2]>,
+    pub dots: SmallVec<Dot, 2>,
 }
 
 impl DuplicateIncrementDots {
     pub(super) fn merge(&mut self, other: &Self) {
         self.at_ms = self.at_ms.max(other.at_ms);
-        self.dots.extend_from_slice(&other.dots);
+        self.dots.extend(&other.dots);
         self.dots.sort_unstable();
         self.dots.dedup();
     }
@@ -238,7 +238,7 @@ fn put_entry(out: &mut BytesMut, increment: IncrementIdentity, duplicate: &Dupli
 fn read_entry(reader: &mut Reader<'_>) -> Result<DuplicateEntry, Malformed> {
     let increment = IncrementIdentity::decode(reader)?;
     let at_ms = reader.read_varint()?;
-    let mut dots = SmallVec::<[Dot; 2]>::new();
+    let mut dots = SmallVec::<Dot, 2>::new();
     for _ in 0..reader.read_count(ACTOR_BYTES)? {
         let actor = reader.read_actor()?;
         let n = reader.read_varint()?;

@@ -79,7 +79,7 @@ impl Counter {
             };
             (subtotal.deleted.n < dot.n).then_some(subtotal.window_end)
         };
-        let mut ends: SmallVec<[TtlWindowEnd; 2]> = duplicate.dots.iter().filter_map(end).collect();
+        let mut ends: SmallVec<TtlWindowEnd, 2> = duplicate.dots.iter().filter_map(end).collect();
         ends.sort_unstable();
         let counted = usize::from(ends.len() == duplicate.dots.len());
         ends.into_iter().skip(counted)

@@ -28,7 +28,6 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use smallvec::smallvec;
 
 use super::duplicates::{
     DuplicateIncrementDots, DuplicateIncrements, IncrementIdentity, NewDuplicates,
@@ -222,7 +221,7 @@ impl DuplicateIncrementDots {
     fn from_recent_increment(actor: Actor, listed: &RecentIncrement) -> Self {
         let n = listed.n;
         let at_ms = listed.at_ms;
-        let dots = smallvec![Dot { actor, n }];
+        let dots = [Dot { actor, n }].into();
         Self { at_ms, dots }
     }
 }

@@ -247,7 +247,7 @@ impl Editor<'_> {
             .chain(superseded.iter())
             .copied()
             .collect();
-        entries.retain(|entry| {
+        entries.retain_mut(|entry| {
             entry.is_superseded |= superseded.contains(&entry.origin.tag);
             stays(&entry.origin.tag)
         });

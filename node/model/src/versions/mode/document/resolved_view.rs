@@ -202,8 +202,7 @@ fn unhidden_superseded_dots<'a>(
         let hiders = live.clone().filter(|entry| is_hider(entry));
         hiders.flat_map(|hider| hider.supersedes.iter().copied()).collect()
     };
-    let mut candidates: SmallVec<[_; 4]> =
-        live.clone().filter(|entry| entry.is_superseded).collect();
+    let mut candidates: SmallVec<_, 4> = live.clone().filter(|entry| entry.is_superseded).collect();
     // A superseded entry is nearly always hidden by a current one.
     let hidden = listed_by(&|hider| !hider.is_superseded);
     candidates.retain(|entry| !hidden.contains(&entry.origin.tag));

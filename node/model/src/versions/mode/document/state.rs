@@ -116,7 +116,7 @@ pub(crate) struct Field {
     /// Valid UTF-8, without escapes.
     pub(crate) name: Bytes,
     /// Strictly ascending by dot.
-    pub(crate) entries: SmallVec<[FieldEntry; 1]>,
+    pub(crate) entries: SmallVec<FieldEntry, 1>,
     /// Strictly ascending by name.
     pub(crate) children: Vec<Self>,
 }
@@ -228,7 +228,7 @@ impl Field {
     /// Changes the entries of this field and of all below it, and drops the fields that become empty.
     pub(super) fn update_entries_recursively(
         &mut self,
-        change: &impl Fn(&mut SmallVec<[FieldEntry; 1]>),
+        change: &impl Fn(&mut SmallVec<FieldEntry, 1>),
     ) {
         change(&mut self.entries);
         self.children.retain_mut(|child| {
@@ -268,11 +268,11 @@ impl Field {
     ) -> bool {
         let kept = theirs.unreplaced_entries(&self.entries, other);
         let taken = ours.unreplaced_entries(other, &self.entries);
-        let mut both: SmallVec<[&FieldEntry; 4]> = kept.chain(taken).collect();
+        let mut both: SmallVec<&FieldEntry, 4> = kept.chain(taken).collect();
         // For equal dots, the last-set expiry wins, so a late renewal restores content that had expired.
         both.sort_by_key(|&entry| (entry.origin.dot, entry.expiry, &entry.content));
         let superseded = tags_of(both.iter().copied().filter(|copy| copy.is_superseded));
-        let merged: SmallVec<[FieldEntry; 1]> = both
+        let merged: SmallVec<FieldEntry, 1> = both
             .chunk_by(|a, b| a.origin.dot == b.origin.dot)
             .filter_map(<[_]>::last)
             .map(|&entry| FieldEntry {

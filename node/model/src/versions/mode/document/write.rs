@@ -138,7 +138,7 @@ fn with_expiry(old: &Document, expiry: Option<Expiry>, now_ms: u64) -> Document 
     let mut new = old.clone();
     new.root.entries.retain(|entry| !entry.is_ttl_renewal());
     new.root.update_entries_recursively(&|entries| {
-        entries.retain(|entry| {
+        entries.retain_mut(|entry| {
             match (expiry, ended) {
                 (Some(expiry), _) if view.is_live(entry) => {
                     entry.expiry = expiry;

@@ -60,7 +60,7 @@ impl VersionSet {
     /// is lost. An expired version has no value left, so its request hash is compared instead.
     pub(in crate::versions) fn dedup_retries(&mut self) {
         let ops = self.siblings().map(|(_, sibling)| sibling.op);
-        let mut by_op: SmallVec<[(OpId, usize); 4]> = ops.zip(0..).collect();
+        let mut by_op: SmallVec<(OpId, usize), 4> = ops.zip(0..).collect();
         by_op.sort_unstable();
         let mut duplicates = Vec::new();
         // A coordinator applies an operation only once, so it has few versions.

@@ -151,7 +151,7 @@ fn classify_object_store_error(
     let http_request =
         message.split_once("Error performing ").and_then(|(_, rest)| rest.split_once(" in "));
     let request = http_request.map_or(request, |(request, _)| request);
-    let cause = causes().last().map(ToString::to_string).unwrap_or_default();
+    let cause = causes().last().map_or_default(ToString::to_string);
     let response = cause.strip_prefix("Server returned non-2xx status code: ");
     let status: Option<u16> = response.and_then(|text| text.get(..3)?.parse().ok());
     let element = |name| cause.split_once(&format!("<{name}>"))?.1.split('<').next();

@@ -80,7 +80,7 @@ impl ReplicationSettings {
         QuorumSettings::from_bucket(backup).scaled_to_replicas(self.n).apply_to_bucket(&mut scaled);
         let options = to_bucket_options(&scaled);
         BucketOptions {
-            n: Some(self.n).filter(|_| self.placement.is_none() && self.substitute_note.is_none()),
+            n: (self.placement.is_none() && self.substitute_note.is_none()).then_some(self.n),
             placement: self.placement.clone(),
             ..options
         }

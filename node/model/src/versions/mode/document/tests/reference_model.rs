@@ -100,7 +100,7 @@ impl ReferenceDocument {
             flatten("", &serde_json::from_slice(text).unwrap(), &mut fields);
         }
         let is_patch = request.kind == EditKind::Patch;
-        let old = read.filter(|_| !is_patch).map(Self::visible_fields).unwrap_or_default();
+        let old = read.filter(|_| !is_patch).map_or_default(Self::visible_fields);
         let has_change = |parent: &str| {
             fields.iter().any(|(path, text)| is_within(path, parent) && old.get(path) != Some(text))
         };

@@ -40,7 +40,7 @@ impl Request {
         let write = ClientPutOrDelete {
             written_at_ms: NOW_MS + at,
             now_ms: NOW_MS + at,
-            ..fixtures::write(at.into(), Some(text).filter(|_| kind != EditKind::Delete))
+            ..fixtures::write(at.into(), (kind != EditKind::Delete).then_some(text))
         };
         Self { kind, write, precondition: Precondition::None }
     }
