@@ -51,9 +51,9 @@ fn find(name: &str) -> &'static Path {
 
 /// Builds the programs with the profile and the features of the running test, and returns their paths.
 fn build() -> Vec<PathBuf> {
-    // The running test is TARGET/PROFILE/deps/NAME.
+    // The running test is below TARGET/PROFILE, at a depth that depends on the version of Cargo.
     let executable = env::current_exe().unwrap();
-    let directory = executable.ancestors().nth(2).unwrap();
+    let directory = executable.ancestors().find(|path| path.join(".cargo-lock").exists()).unwrap();
     let profile = match directory.file_name().unwrap().to_str().unwrap() {
         "debug" => "dev",
         other => other,
