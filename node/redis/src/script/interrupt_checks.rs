@@ -6,7 +6,7 @@
 //! handler.
 //!
 //! The input always comes from our own compiler, in the format of Luau's `Bytecode.h`. Unknown versions and
-//! opcodes are rejected, so a format change fails every script test.
+//! opcodes are rejected, so a format change fails the script tests.
 
 /// The versions of the bytecode and of its type information.
 const BYTECODE_VERSIONS: [u8; 2] = [14, 3];
@@ -14,6 +14,10 @@ const BYTECODE_VERSIONS: [u8; 2] = [14, 3];
 const OPS_BETWEEN_CHECKS_MAX: u8 = 4;
 /// The opcode of the long jump, which has a 24-bit offset. Other jumps have 16-bit offsets.
 const LONG_JUMP_OPCODE: u8 = 67;
+/// The opcode of `CALLFB`, a call whose auxiliary word names a slot for an inliner's statistics.
+const FEEDBACK_CALL_OPCODE: u8 = 87;
+/// The auxiliary word of a call that records no feedback.
+const NO_FEEDBACK_SLOT: InstructionWord = [0xff; 4];
 
 /// An instruction, whose first byte is the opcode, or its auxiliary word.
 type InstructionWord = [u8; 4];
@@ -58,6 +62,7 @@ impl OpcodeProperties {
             27..=32 => (Variable, 2, true),
             // CALL, RETURN.
             21 | 22 => (Interruptible, 1, false),
+            FEEDBACK_CALL_OPCODE => (Interruptible, 2, false),
             // JUMPBACK, FORNLOOP.
             24 | 57 | LONG_JUMP_OPCODE => (Interruptible, 1, true),
             // FORGLOOP.
@@ -121,8 +126,8 @@ fn insert_checks_in_function(function: &[u8]) -> Option<Vec<u8>> {
         }
     }
     out.extend(input.0);
-    // Local variable names and feedback slots must be absent, because their code positions would be stale.
-    input.expect_bytes(&[0, 0])?;
+    // Local variable names must be absent, because their code positions would be stale.
+    input.expect_bytes(&[0])?;
     Some(out)
 }
 
@@ -159,6 +164,9 @@ fn insert_checks_in_instructions(
             jumps.push((out.len(), target));
         }
         out.extend(code.get(at..at + opcode.words)?.iter().map(|word| (*word, at)));
+        if word[0] == FEEDBACK_CALL_OPCODE {
+            out.last_mut()?.0 = NO_FEEDBACK_SLOT; // the slot's code position is stale
+        }
         at += opcode.words;
     }
     for (from, target) in jumps {

@@ -99,6 +99,10 @@ fn interrupt_checks_preserve_jumps_and_line_numbers() {
     );
     let error = eval(&source);
     assert!(error.contains("user_script:905: n2100"), "{error}");
+    // Within a function, calls have another opcode, and an auxiliary word.
+    let calls =
+        "if n % 2 == 0 then n = n + ('abc'):len() else n = n + math.abs(-1) end\n".repeat(100);
+    assert_eq!(eval(&format!("local function f(n) {calls} return n end return f(0)")), ":200");
     let long = format!("local n if n then {} end", "n=n+1 ".repeat(10_000));
     assert_eq!(eval(&long), "_");
     let too_long = format!("local n if n then {} end", "n=##########n ".repeat(3_000));
