@@ -36,6 +36,7 @@ mod worker;
 use std::{process::ExitCode, time::Duration};
 
 use clap::Parser as _;
+use either as _; // see the manifest
 use quorate_wire::ErrorBody;
 
 use errors::internal_error;

@@ -108,10 +108,14 @@ fn check_cluster(dev: &DevCluster) {
             assert_eq!(node[count], 0, "{node}");
         }
     }
-    let metric = r#"quorate_hints_replayed_total{outcome="delivered"}"#;
-    let delivered = |number| HttpClient::new(dev, number).metrics()[metric];
     wait_until("the stored hints are delivered", || {
-        (1..=NODES).any(|number| delivered(number) > 0.0)
+        // With shards, each has its own series.
+        let mut metrics = (1..=NODES).flat_map(|number| HttpClient::new(dev, number).metrics());
+        metrics.any(|(series, count)| {
+            series.starts_with("quorate_hints_replayed_total{")
+                && series.contains(r#"outcome="delivered""#)
+                && count > 0.0
+        })
     });
     check_data(dev);
 

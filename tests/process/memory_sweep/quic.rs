@@ -72,7 +72,7 @@ impl Place {
         let body = self.path.iter().rfold(value.to_vec(), |inner, step| {
             if step == ELEMENT { list(&inner, 1) } else { map([(step.clone(), inner)]) }
         });
-        Request::decode(self.kind, &body).err().map(|error| error.to_string()).unwrap_or_default()
+        Request::decode(self.kind, &body).err().map_or_default(|error| error.to_string())
     }
 
     fn accepts(&self, value: &[u8]) -> bool {

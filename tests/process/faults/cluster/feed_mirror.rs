@@ -15,6 +15,7 @@ struct MirrorTable {
 
 struct TableSink<'a>(&'a Mutex<MirrorTable>);
 
+#[expect(clippy::unused_async_trait_impl, reason = "a real mirror would wait for its database")]
 impl Sink for TableSink<'_> {
     type Error = Error;
 
