@@ -1,11 +1,11 @@
 // express-session with connect-redis: two servers share a visitor.
 const express = require("express");
 const session = require("express-session");
-const { RedisStore } = require("connect-redis");
 const { createClient } = require("redis");
 const { url, check, serve, midway, main } = require("./kit.cjs");
 
 const start = async () => {
+  const { RedisStore } = await import("connect-redis");
   const store = new RedisStore({ client: await createClient({ url }).connect() });
   const app = express().use(session({ store, secret: "s", resave: false, saveUninitialized: false }));
   app.get("/", ({ session }, response) => response.json((session.views = (session.views ?? 0) + 1)));
