@@ -118,9 +118,14 @@ impl World {
         })
     }
 
-    /// Marks a node's Merkle trees as stale if it has inherited a gap through a ring change.
+    /// Marks a node's Merkle trees as stale if it has inherited a gap, through a ring change or from a
+    /// backup. The rescans of the leaves that are written in a gap can outlast the node's rebuild.
     pub(crate) fn record_inherited_gaps(&mut self, node: usize) {
-        if !self.corruptions[node].has_stale_tree && self.has_uncovered_gap(node) {
+        let corruption = &self.corruptions[node];
+        let has_restored_gap = || {
+            corruption.affects_directory(self.now) && !self.processes[node].disk.gaps().is_empty()
+        };
+        if !corruption.has_stale_tree && (has_restored_gap() || self.has_uncovered_gap(node)) {
             self.corruptions[node].has_stale_tree = true;
         }
     }
@@ -318,5 +323,46 @@ impl World {
             || self.bulk_loads.oracle.bucket().is_some_and(|bucket| bucket.r == 1);
         let applies = is_lost(&node) || needs_one && self.tampered_dirs.iter().any(is_lost);
         exempt_if(applies, bulk_loads::GUARANTEE, "a node has lost its data")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::LostTokenRange;
+    use crate::{Options, test_cluster::TestCluster};
+
+    #[test]
+    fn gap_in_restored_backup_exempts_tree_until_it_is_rescanned() {
+        const NODE: usize = 1;
+        let mut cluster =
+            TestCluster::with_options(Options { nodes: 3, ..Options::fault_free(31) });
+        cluster.wait(3_000);
+        cluster.put(0, 0, None);
+        for _ in 0..140 {
+            let seen = cluster.get(0, 0, 3).context();
+            cluster.put(0, 0, Some(seen));
+        }
+        cluster.wait(20);
+        cluster.world.lose_log_tail(NODE, None);
+        cluster.world.start(NODE);
+        assert_eq!(cluster.world.processes[NODE].disk.gaps(), [LostTokenRange::WHOLE_STORE]);
+        let backup = cluster.world.processes[NODE].disk.snapshot();
+        cluster.wait(10_000);
+        // Another start lets the members recognise the backup as outdated.
+        cluster.world.crash(NODE, None);
+        cluster.world.start(NODE);
+        cluster.wait(5_000);
+        assert!(!cluster.world.exempts_tree(NODE), "the first loss is repaired");
+
+        cluster.world.replace_directory(NODE, None, backup);
+        cluster.world.start(NODE);
+        let deadline = cluster.world.now + 30_000_000_000;
+        while !cluster.world.processes[NODE].disk.gaps().is_empty() {
+            assert!(cluster.world.now < deadline, "the gap is refilled");
+            cluster.world.step();
+        }
+        assert!(cluster.world.corruptions[NODE].has_stale_tree, "leaves may wait for a rescan");
+        cluster.wait(15_000);
+        assert!(!cluster.world.exempts_tree(NODE), "the exemption ends");
     }
 }

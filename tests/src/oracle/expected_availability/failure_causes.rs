@@ -35,7 +35,7 @@ const LINKS_BLOCKED: &str =
 const LINK_CONGESTED: &str = "a link of the request is congested";
 
 pub(super) const MISSED_GC_EPOCH: &str =
-    "a node that only its site has registered may not adopt the key's GC epoch";
+    "a node that no majority has registered may not adopt the key's GC epoch";
 
 /// Why a request may fail although enough nodes are healthy.
 #[derive(Clone, Copy, Debug)]
@@ -127,17 +127,18 @@ impl World {
         })
     }
 
-    /// Records a report that the GC epoch of `node` is stale, if only its site has registered it.
+    /// Records a report that the GC epoch of `node` is stale, if no majority has registered it.
     pub(crate) fn record_stale_gc_epoch(&mut self, node: usize, message: &Message) {
         if let Message::Gc { body: GcMessage::StaleGcEpoch { slot, .. }, .. } = message
-            && self.processes[node].is_site_only
+            && let Some(machine) = &self.processes[node].machine
+            && !machine.state_view().is_data_directory_trusted()
         {
             self.health.stale_gc_epoch_at.insert((node, *slot), self.now);
         }
     }
 
     /// Returns whether peers have rejected the GC epoch that one of `nodes` has for the key during a request,
-    /// while only its site had registered it. Its directory may be an old copy with purged values.
+    /// while no majority had registered it. Its directory may be an old copy with purged values.
     pub(super) fn cannot_adopt_gc_epoch(&self, nodes: &[usize], waiting: &OpenRequest) -> bool {
         let began = waiting.deadline.saturating_sub(waiting.attempt.timeout);
         token_of(&waiting.attempt.request).is_some_and(|token| {
