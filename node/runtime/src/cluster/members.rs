@@ -480,7 +480,6 @@ impl Cluster {
         let last_seen = LastSeen::now(self.now.mono);
         // Do this before any member list is stored, because that dates the empty nodes with the new epoch.
         self.revalidate_empty_nonmembers(before);
-        self.remove_dead_members(out, before);
         for member in members_not_declared_dead(before, &self.config.dead.clone()) {
             if self.config.member(member.id).is_none() {
                 let (member, version) = (
@@ -497,6 +496,8 @@ impl Cluster {
                 );
             }
         }
+        // This stores the member list, which must include the nodes that have just left.
+        self.remove_dead_members(out, before);
         for node in self.config.members_of_either_ring() {
             self.gossip.add_member(self.now.mono, node);
             self.addresses.mark_rejoined(node);

@@ -3,6 +3,7 @@
 #![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of output")]
 
 use quorate_gossip::{MemberUpdate, MessageKind};
+use quorate_model::storage::Command;
 
 use super::*;
 use crate::{
@@ -162,6 +163,25 @@ fn node_that_left_ring_stays_known_peer_unless_removed_as_dead() {
         cluster.sync_pending_members_with_ring(out, &before);
         assert_eq!(cluster.is_known_node(node_id(3)), !dead);
     }
+}
+
+#[test]
+fn node_that_leaves_together_with_dead_node_stays_in_stored_member_list() {
+    let mut shared = shared_state(4);
+    let SharedState { cluster, out, .. } = &mut shared;
+    let mut left = stable_config(&cluster.config, &[1, 2]);
+    left.dead = vec![node_id(4)];
+    cluster.adopt_config(&Arc::new(left));
+    let next = ring_change_config(&cluster.config, &[1, 2]);
+    let before = cluster.adopt_config(&Arc::new(next));
+    cluster.sync_pending_members_with_ring(out, &before);
+    assert!(cluster.is_known_node(node_id(3)) && !cluster.is_known_node(node_id(4)));
+
+    let stored = std::iter::from_fn(|| out.poll_output()).filter_map(|output| match output {
+        NodeOutput::Store(Command::Write { writes, .. }) => Some(writes),
+        _ => None,
+    });
+    assert_eq!(stored.last(), Some(vec![cluster.build_member_list_write(&cluster.config)]));
 }
 
 #[test]
