@@ -72,6 +72,33 @@ fn full_disk_replicas_get_hints_only_if_quorum_needs_them() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
+fn fallback_that_rejected_stale_gc_epoch_is_asked_again() {
+    let mut cluster = TestCluster::with_options(sloppy_options(104));
+    let [a, b, c] = owners(&cluster);
+    let [fallback, other] = non_owners(&cluster).try_into().expect("there are five nodes");
+    cluster.wait(1_000);
+    // `a` misses a rebuild, which raises all GC epochs.
+    cluster.world.crash(a, None);
+    let copy = cluster.world.processes[b].disk.snapshot();
+    cluster.world.replace_directory(b, None, copy);
+    cluster.world.processes[b].disk.set_store_aside();
+    start(&mut cluster, &[b]);
+    // Without a majority, it cannot catch up.
+    kill(&mut cluster, &[b, c, other]);
+    start(&mut cluster, &[a]);
+    let write = cluster.prepare_write(KEY, false, None, Condition::None);
+    let serial = cluster.start_write(a, write);
+    cluster.wait(100);
+    assert_eq!(hint_count(&cluster, fallback), 0);
+    cluster.world.start(other);
+    assert_eq!(cluster.await_result(serial).ops(), [write]);
+    assert_eq!(hint_count(&cluster, fallback), 1);
+    start(&mut cluster, &[b, c]);
+    cluster.finish();
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn write_is_readable_with_one_replica_dead_and_one_full() {
     let mut cluster = TestCluster::with_options(sloppy_options(103));
     let [a, full, dead] = owners(&cluster);

@@ -129,6 +129,7 @@ impl ReplicationPhase {
     }
 
     fn on_replicate_response(&mut self, cx: &mut Cx<'_>, from: NodeId, verdict: &WriteAck) {
+        let is_fallback = self.fallbacks.contains_key(&from);
         match *verdict {
             WriteAck::Durable | WriteAck::Stored => {
                 if let Some(copy) = self.pending.remove(from) {
@@ -136,16 +137,17 @@ impl ReplicationPhase {
                     self.record_ack(from, *verdict == WriteAck::Durable);
                 }
             }
-            WriteAck::Overloaded(limit) if self.fallbacks.contains_key(&from) => {
+            // A stale GC epoch is this node's fault, and the fallback takes the hint once it is raised.
+            WriteAck::Overloaded(limit) if is_fallback && limit != Limit::GcEpoch => {
                 self.rejected_hints.insert(from, limit);
                 self.on_hint_rejected(cx, from);
             }
-            WriteAck::Failed(_) if self.fallbacks.contains_key(&from) => {
+            WriteAck::Failed(_) if is_fallback => {
                 self.on_hint_rejected(cx, from);
             }
             WriteAck::Overloaded(limit) => {
                 if let Some(copy) = self.pending.get_mut(from) {
-                    copy.fallback_at.take_if(|_| is_transient_rejection(limit));
+                    copy.fallback_at.take_if(|_| is_transient_rejection(limit) && !is_fallback);
                     copy.limit = Some(limit);
                     copy.resend.set_due(cx.now.mono + copy.rejection_backoff.double_pause());
                 }
