@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     fn parent(header: &str) -> Option<TraceParent> {
-        let header = ("traceparent".parse().unwrap(), header.parse().unwrap());
+        let header = ("traceparent".parse().unwrap(), header.as_bytes().try_into().unwrap());
         parse_traceparent(&HeaderMap::from_iter([header]))
     }
 
