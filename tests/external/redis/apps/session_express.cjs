@@ -1,11 +1,13 @@
 // express-session with connect-redis: two servers share a visitor.
 const express = require("express");
 const session = require("express-session");
+// The package allows only `import`, which ignores NODE_PATH, so name its file.
+const folder = `${process.env.NODE_PATH}/connect-redis`;
+const { RedisStore } = require(`${folder}/${require(`${folder}/package.json`).exports["."].import}`);
 const { createClient } = require("redis");
 const { url, check, serve, midway, main } = require("./kit.cjs");
 
 const start = async () => {
-  const { RedisStore } = await import("connect-redis");
   const store = new RedisStore({ client: await createClient({ url }).connect() });
   const app = express().use(session({ store, secret: "s", resave: false, saveUninitialized: false }));
   app.get("/", ({ session }, response) => response.json((session.views = (session.views ?? 0) + 1)));
