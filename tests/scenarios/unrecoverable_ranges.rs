@@ -318,6 +318,32 @@ fn writes_in_lost_range_are_readable_and_survive_accept_loss() {
     }
 }
 
+/// No write replaces a suspect record that is lost too, so the end of the gap must clear its corrupt state.
+#[test]
+fn lost_suspect_record_stops_counting_as_corrupt_after_accept_loss() {
+    let mut fixture = GapFixture::new(Mode::Lww, 3);
+    let node = fixture.replicas[0];
+    let tracked = |fixture: &GapFixture| {
+        let gauges = fixture.cluster.world.processes[node].gauges();
+        gauges.iter().find(|gauge| gauge.name == "damages").unwrap().value
+    };
+    // The refill and the recovery of the record wait for this replica.
+    fixture.cluster.world.isolate(fixture.replicas[2]);
+    fixture.cluster.wait(5_000);
+    fixture.lose_on_replicas(1);
+    fixture.put("k", "new").unwrap();
+    fixture.cluster.wait(11_000);
+    assert_eq!(tracked(&fixture), 1, "the new record is suspect");
+
+    fixture.lose_on_replicas(3);
+    fixture.cluster.world.network.restore_links();
+    fixture.cluster.wait(8_000);
+    let nodes = fixture.nodes_with_loss();
+    fixture.accept_loss(&nodes);
+    assert_eq!(fixture.gaps(), []);
+    assert_eq!(tracked(&fixture), 0);
+}
+
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn only_range_lost_on_every_replica_stays_unrecoverable() {

@@ -266,8 +266,9 @@ impl Replica {
     }
 
     /// Stops tracking the keys that were unreadable only because they lay in this lost token range.
-    pub fn on_lost_range_recovered(&mut self, gap: LostTokenRange) {
-        self.corruptions.on_lost_range_recovered(gap);
+    /// Returns the keys in the range that are still tracked as suspect.
+    pub fn on_lost_range_recovered(&mut self, gap: LostTokenRange) -> Vec<RecordKey> {
+        self.corruptions.on_lost_range_recovered(gap)
     }
 
     /// Sets the lost token ranges in which writes no longer wait for recovery. They must have no strong keys.

@@ -16,6 +16,7 @@ use quorate_runtime::{
         outbox::{AfterPersistAction, ScanPurpose},
     },
     message::TrafficClass,
+    replica::{Job, JobRequester},
 };
 use quorate_wire::Limit;
 
@@ -210,7 +211,10 @@ impl Components {
     fn on_lost_ranges_stored(&mut self, shared: &mut SharedState, change: LostRangeChanges) {
         for gap in &change.closed {
             shared.cluster.gaps.retain(|open| open != gap);
-            shared.replica.on_lost_range_recovered(*gap);
+            // A suspect record may itself have been lost in the gap. Only a read of its key notices that.
+            for key in shared.replica.on_lost_range_recovered(*gap) {
+                shared.cx().submit_job_for_requester(JobRequester::Nobody, &key, Job::Read);
+            }
         }
         if change.opened.is_empty() {
             self.corruption_totals.repaired += change.closed.len() as u64;

@@ -132,10 +132,13 @@ impl CorruptionTracker {
 
     /// Stops tracking the unreadable keys in a lost token range that is now recovered. Most never existed, so
     /// no write would ever clear them. If one is really corrupt, the next access detects that again.
-    pub(super) fn on_lost_range_recovered(&mut self, gap: LostTokenRange) {
-        self.retain(|key, overwritten| {
-            overwritten || !(gap.overlaps(key.token, key.token) && gap.affects_bucket(key.bucket))
-        });
+    ///
+    /// Returns the suspect keys in the range, which stay tracked because their recovery may be in progress.
+    pub(super) fn on_lost_range_recovered(&mut self, gap: LostTokenRange) -> Vec<RecordKey> {
+        let is_in_gap = |key: &RecordKey| is_in_lost_range(&[gap], key.bucket, key.token);
+        self.retain(|key, overwritten| overwritten || !is_in_gap(key));
+        let keys = self.by_location.keys().map(|location| &location.key);
+        keys.filter(|key| is_in_gap(key)).cloned().collect()
     }
 
     /// Tracks only the keys that `keeps` accepts. Its second argument says if the record was overwritten.
