@@ -16,7 +16,7 @@ mod lineage;
 use std::{
     collections::BTreeMap,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -41,8 +41,9 @@ pub(crate) struct WriteLedger {
     /// One for each record with shared keys, and otherwise empty.
     lineages: Vec<Mutex<Lineage>>,
     unknown_writes: Mutex<UnknownWrites>,
-    /// How many increments were acknowledged, and how many have an unknown outcome.
-    increments: [AtomicU64; 2],
+    /// For each counter, how many increments were acknowledged, and how many have an unknown outcome. Other
+    /// workloads never allocate it.
+    increments: OnceLock<Vec<[AtomicU64; 2]>>,
     run: RunIdentity,
 }
 
@@ -134,17 +135,22 @@ impl WriteLedger {
         }
     }
 
+    fn increments(&self, record: usize) -> &[AtomicU64; 2] {
+        let zeros = || self.acknowledged.iter().map(|_| <_>::default()).collect();
+        &self.increments.get_or_init(zeros)[record]
+    }
+
     /// Records an increment, which was acknowledged or has ended with `error`.
-    pub(crate) fn record_increment(&self, error: Option<&ErrorBody>) {
+    pub(crate) fn record_increment(&self, record: usize, error: Option<&ErrorBody>) {
         if error.is_none_or(|error| error.code == ErrorCode::UnknownOutcome) {
-            self.increments[usize::from(error.is_some())].fetch_add(1, Ordering::Relaxed);
+            self.increments(record)[usize::from(error.is_some())].fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Returns the lower and upper bound on the number of applied increments.
-    pub(crate) fn increment_bounds(&self) -> [u64; 2] {
+    /// Returns the lower and upper bound on the number of increments that were applied to a counter.
+    pub(crate) fn increment_bounds(&self, record: usize) -> [u64; 2] {
         let [acked, unknown] =
-            self.increments.each_ref().map(|count| count.load(Ordering::Relaxed));
+            self.increments(record).each_ref().map(|count| count.load(Ordering::Relaxed));
         [acked, acked + unknown]
     }
 

@@ -563,9 +563,9 @@ impl RunOptions {
             ),
             (self.max_p99 == Some(Duration::ZERO), "--max-p99 must be greater than zero"),
             (
-                self.workload == OpMix::Patch
+                matches!(self.workload, OpMix::Patch | OpMix::Counter)
                     && (self.target != TargetStore::Quorate || !self.also.is_empty()),
-                "workload patch needs the native protocol: omit --target and --also",
+                "the workloads patch and counter need the native protocol: omit --target and --also",
             ),
             (self.records == 0, "--records must be at least 1"),
             (self.records > 1_000_000_000, "--records must be at most a billion"),

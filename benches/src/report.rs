@@ -174,11 +174,12 @@ impl RunReport {
         self.series.push(sample.json());
     }
 
-    /// Returns true if the run has done all that was asked for, and has found no anomaly.
+    /// Returns true if the run has done all that was asked for, and has found no anomaly in any store.
     pub(crate) fn is_success(&self) -> bool {
-        let is_complete = |run: &Self| run.failures.is_empty() && run.verification_error.is_none();
         self.has_no_anomalies()
-            && self.other_stores.iter().chain([self]).all(is_complete)
+            && self.failures.is_empty()
+            && self.verification_error.is_none()
+            && self.other_stores.iter().all(Self::is_success)
             && self.is_verified() == self.lost_writes.is_some()
             && !self.events.iter().any(FaultEvent::has_failed)
             && self.search.as_ref().is_none_or(|search| search.highest_rate.is_some())

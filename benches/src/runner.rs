@@ -38,12 +38,18 @@ use crate::{
     worker::{LoadClient, RunState},
 };
 
-/// Measures `--target`, and then each store of `--also`.
+/// Measures `--target`, and then each store of `--also`. If one of those cannot be measured, the report keeps
+/// the other results, and lists the failure.
 pub(crate) async fn run(run: &RunOptions) -> Result<RunReport, ErrorBody> {
     let mut report = run_against(run, &run.target).await?;
     let without_faults = RunOptions { fault: None, ..run.clone() };
     for other in &run.also {
-        report.other_stores.push(run_against(&without_faults, other).await?);
+        match run_against(&without_faults, other).await {
+            Ok(results) => report.other_stores.push(results),
+            Err(error) => {
+                report.failures.push(format!("{} was not measured: {error}", other.name()));
+            }
+        }
     }
     Ok(report)
 }
@@ -221,7 +227,7 @@ where
         shared.ledger.end_loading();
     }
     let counts = run.verify && run.workload == OpMix::Counter;
-    let sum_before = if counts { verification::sum_of_counters(&shared).await? } else { 0 };
+    let before = if counts { verification::read_counters(&shared).await? } else { Vec::new() };
     // Loading is not part of the measurement.
     let loading = shared.take_stats();
     let mut report = if let Some(max_p99) = run.max_p99 {
@@ -238,7 +244,7 @@ where
     }
     if run.verify {
         let lost = if counts {
-            verification::verify_counters(&shared, sum_before).await
+            verification::verify_counters(&shared, &before).await
         } else {
             verification::count_lost_writes(&shared).await
         };

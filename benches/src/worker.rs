@@ -234,7 +234,7 @@ impl<D: Driver> LoadClient<D> {
         let record = self.read_chooser.next(&mut self.rng, shared.record_count());
         let started = Instant::now();
         let outcome = self.thread().driver.increment(&shared.key_names.key(record)).await;
-        shared.ledger.record_increment(outcome.as_ref().err());
+        shared.ledger.record_increment(record, outcome.as_ref().err());
         self.thread().with_stats(|stats| match outcome {
             Ok(()) => stats.record_success(OpKind::Put, due.elapsed(), started.elapsed()),
             Err(body) => stats.record_error(OpKind::Put, &body),

@@ -73,6 +73,13 @@ fn bench_measures_http_and_redis_without_leaking_token() {
         assert!(!output.status.success(), "{output:?}");
         assert!(String::from_utf8_lossy(&output.stderr).contains(rejection), "{output:?}");
     }
+    // A store that cannot be measured fails the run, but does not cost the results of the first.
+    let also = format!("--also=redis://:wrong@{}", dev.ports.redis(1));
+    let output =
+        dev.bench(&["run", "--workload=put", "--records=64", "--duration=1s", "--json=-", &also]);
+    let stats: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert!(!output.status.success() && stats["ops"].is_u64(), "{output:?}");
+    assert!(stats["failures"].to_string().contains("redis was not measured"), "{stats}");
 }
 
 #[test]

@@ -29,6 +29,8 @@ enum Behaviour {
     FailsReads,
     /// Takes 300 ms for each update.
     UpdatesSlowly,
+    /// Drops the first increment of one counter, and applies that of another with an unknown outcome.
+    LosesOneIncrement,
 }
 
 #[derive(Debug, Default)]
@@ -90,6 +92,21 @@ impl Driver for MemoryStore {
         values.retain(|(older, _)| Some(older) > context);
         values.push((number, value));
         if times_out { timeout } else { Ok(Some(number)) }
+    }
+
+    async fn increment(&self, key: &str) -> Result<(), ErrorBody> {
+        tokio::task::yield_now().await;
+        let counters = &mut self.1.lock().unwrap().values;
+        let is_first = !counters.contains_key(key) && self.0 == Behaviour::LosesOneIncrement;
+        let others = counters.len();
+        let counter =
+            &mut counters.entry(key.to_owned()).or_insert_with(|| vec![(0, "0".into())])[0];
+        counter.0 += i64::from(!(is_first && others == 0));
+        counter.1 = counter.0.to_string().into();
+        if is_first && others == 1 {
+            return Err(ErrorBody::new(ErrorCode::UnknownOutcome, "timeout"));
+        }
+        Ok(())
     }
 
     async fn close(&self) {}
@@ -200,6 +217,20 @@ async fn shared_keys_cause_siblings_or_conflicts_but_no_anomalies() {
 async fn one_lost_write_fails_a_run_although_its_shared_key_was_overwritten() {
     let report = run_in_memory(Behaviour::LosesOneWrite, SHARED).await;
     assert_eq!(report.lost_writes, Some(1));
+    assert!(!report.is_success());
+}
+
+#[tokio::test]
+async fn lost_increment_is_not_hidden_by_unknown_outcome_on_another_counter() {
+    let line = "--workload counter --records 6 --key-dist uniform --duration 100ms";
+    assert!(run_in_memory(Behaviour::KeepsSiblings, line).await.is_success());
+    assert_eq!(run_in_memory(Behaviour::LosesOneIncrement, line).await.lost_writes, Some(1));
+}
+
+#[tokio::test]
+async fn lost_write_in_another_store_fails_the_run() {
+    let mut report = run_in_memory(Behaviour::KeepsSiblings, SHARED).await;
+    report.other_stores.push(run_in_memory(Behaviour::LosesOneWrite, SHARED).await);
     assert!(!report.is_success());
 }
 

@@ -29,10 +29,15 @@ pub(super) async fn count_lost_writes<D: Driver>(
         lost.extend(records.map_err(internal_error)??);
     }
     lost.sort_unstable();
+    Ok(report_lost(shared, &lost))
+}
+
+/// Prints the first keys of the lost records, and returns the number of all.
+fn report_lost<D: Driver>(shared: &RunState<D>, lost: &[usize]) -> u64 {
     for record in lost.iter().take(PRINTED_KEYS_MAX) {
         print_note(&format!("lost: {}", shared.key_names.key(*record)));
     }
-    Ok(lost.len() as u64)
+    lost.len() as u64
 }
 
 /// Verifies one client's share of the records.
@@ -58,39 +63,43 @@ async fn find_lost_records<D: Driver>(client: LoadClient<D>) -> Result<Vec<usize
     Ok(missing)
 }
 
-/// Returns the number of lost increments. A total that is too high is recorded as a duplicate.
+/// Counts the counters that have lost an acknowledged increment since they had the values `before`. One that
+/// has grown too much is recorded as a duplicate.
+///
+/// Each counter has its own bounds. In a sum, an increment with an unknown outcome could hide a lost one.
 pub(super) async fn verify_counters<D: Driver>(
     shared: &Arc<RunState<D>>,
-    before: u64,
+    before: &[u64],
 ) -> Result<u64, ErrorBody> {
-    let [least, most] = shared.ledger.increment_bounds();
     // Like a write, an increment may still be in a hint.
     let deadline = Instant::now() + shared.options.lost_after;
-    let added = loop {
-        let added = sum_of_counters(shared).await?.saturating_sub(before);
-        if least <= added || deadline <= Instant::now() {
-            break added;
+    loop {
+        let (mut lost, mut duplicated) = (Vec::new(), 0);
+        for (record, value) in read_counters(shared).await?.into_iter().enumerate() {
+            let [least, most] = shared.ledger.increment_bounds(record);
+            if value < before[record] + least {
+                lost.push(record);
+            }
+            duplicated += u64::from(before[record] + most < value);
+        }
+        if lost.is_empty() || deadline <= Instant::now() {
+            shared.threads[0].with_stats(|stats| stats.duplicated += duplicated);
+            return Ok(report_lost(shared, &lost));
         }
         sleep(RETRY_PAUSE).await;
-    };
-    print_note(&format!(
-        "the counters have grown by {added}; {least} increments were acknowledged, and {} had an \
-         unknown outcome",
-        most - least
-    ));
-    shared.threads[0].with_stats(|stats| stats.duplicated += u64::from(most < added));
-    Ok(least.saturating_sub(added))
+    }
 }
 
-pub(super) async fn sum_of_counters<D: Driver>(
+/// Returns the value of each counter, in the order of the records.
+pub(super) async fn read_counters<D: Driver>(
     shared: &Arc<RunState<D>>,
-) -> Result<u64, ErrorBody> {
+) -> Result<Vec<u64>, ErrorBody> {
     let client = shared.new_clients(1).remove(0);
-    let mut sum = 0;
-    for record in 0..shared.options.records {
+    let mut counters = vec![0; shared.options.records];
+    for (record, counter) in counters.iter_mut().enumerate() {
         for value in client.read_with_retries(record).await?.1.values {
-            sum += String::from_utf8_lossy(&value).parse::<u64>().map_err(internal_error)?;
+            *counter += String::from_utf8_lossy(&value).parse::<u64>().map_err(internal_error)?;
         }
     }
-    Ok(sum)
+    Ok(counters)
 }
