@@ -77,7 +77,8 @@ impl World {
     pub(crate) fn check_event(&mut self, node: usize, event: &NodeEvent) -> bool {
         self.record_event(node, event);
         match event {
-            NodeEvent::DotAllocated { key, op, .. } if key.bucket != self.layout.bucket => {
+            NodeEvent::DotAllocated { key, dot, op, .. } if key.bucket != self.layout.bucket => {
+                self.record_subtotal(node, key, dot.actor);
                 let covered_since = self.watermark_covers_writes_since();
                 self.counters.record_applied(op.id, self.now, covered_since);
                 self.counters.members.record_applied(key, op.id);
