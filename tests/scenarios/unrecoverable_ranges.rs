@@ -321,7 +321,11 @@ fn writes_in_lost_range_are_readable_and_survive_accept_loss() {
 /// No write replaces a suspect record that is lost too, so the end of the gap must clear its corrupt state.
 #[test]
 fn lost_suspect_record_stops_counting_as_corrupt_after_accept_loss() {
-    let mut fixture = GapFixture::new(Mode::Lww, 3);
+    let mut fixture = GapFixture::new(Mode::Siblings, 3);
+    // A hint would bring the record back.
+    let strict = BucketOptions { sloppy: Some(false), ..BucketOptions::default() };
+    fixture.change_bucket(BUCKET, BucketChange::Set(strict));
+    fixture.cluster.wait(1_000);
     let node = fixture.replicas[0];
     let tracked = |fixture: &GapFixture| {
         let gauges = fixture.cluster.world.processes[node].gauges();
