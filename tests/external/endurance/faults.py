@@ -184,6 +184,8 @@ class Faults:
         with self.event("leave", node) as event, self.impairing(node):
             self.change_ring([["leave", node]], set(self.cluster.members) - {node}, outage)
             self.cluster.converge()
+            # A node that stops before it has handed off its data blocks garbage collection for days.
+            self.cluster.retry("ring", "wait")
             self.cluster.dev("node", "stop", node)
             shutil.rmtree(self.cluster.home(node) / "data")
             event.evidence = "the node owns no partitions, and was stopped"
