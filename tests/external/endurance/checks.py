@@ -12,7 +12,7 @@ import bulk
 from checker import INVENTED, LOST, RETURNED
 from cluster import GC_SECONDS, REPLICAS, TOMBSTONE_AGE, Cluster, eventually
 from load import FEED_WRONG, INDEX_WRONG
-from resources import RESOURCES, TOMBSTONES, mean_during
+from resources import DISK_SPACE, RESOURCES, TOMBSTONES, mean_during
 from schedule import TWO_ROUNDS_SECONDS
 
 OPERATIONS_MIN_PER_MINUTE = 2
@@ -22,6 +22,7 @@ NEEDS_TWO_ROUNDS = f"needs a run of {TWO_ROUNDS_SECONDS // 60} minutes"
 
 
 def checks_of(run):
+    judged_by_means = [it for it in RESOURCES if it not in (DISK_SPACE, TOMBSTONES)]
     return {
         "Every scheduled fault was injected": partial(faults_injected, run),
         "Every kind of operation succeeded often enough": partial(enough_operations, run),
@@ -35,7 +36,8 @@ def checks_of(run):
         "All replicas are identical": partial(replicas_identical, run),
         "The last backup restores correctly into a new cluster": partial(backup_restores, run),
         "Tombstones are collected after the last fault": partial(tombstones_collected, run),
-        **{f"Levels off: {it.name.lower()}": partial(levels_off, run, it) for it in RESOURCES if it != TOMBSTONES},
+        **{f"Levels off: {it.name.lower()}": partial(levels_off, run, it) for it in judged_by_means},
+        "Levels off: disk space": partial(disk_space_levels_off, run),
         "Levels off: tombstones": partial(tombstones_level_off, run),
     }
 
@@ -137,6 +139,25 @@ def tombstones_level_off(run):
     allowed = mean_during(run.sampler.emptied_keys, period)
     minutes = (TOMBSTONE_AGE + GC_SECONDS) // 60
     return held <= allowed, f"means: {held:,.0f} keys have one; {allowed:,.0f} were emptied within {minutes} minutes"
+
+
+def disk_space_levels_off(run):
+    """Checks that nothing accumulates that a compaction cannot remove, and that nodes remove the rest by themselves.
+
+    The members and their shares change between the rounds, so the first check compares the totals. The second one uses
+    the manual's advice to give a node twice the size of its data.
+    """
+    if run.seconds < TWO_ROUNDS_SECONDS:
+        return None, NEEDS_TWO_ROUNDS
+    *_, period = thirds_of_final_period(run)
+    compacted = run.sampler.compacted_sizes()
+    before, after = sum(run.sizes_between_rounds.values()), sum(compacted.values())
+    used = {node: mean_during(run.sampler.series[DISK_SPACE][node], period) for node in compacted}
+    is_level = after <= before * (1 + DISK_SPACE.growth) + DISK_SPACE.slack
+    is_reclaimed = all(used[node] <= 2 * size + DISK_SPACE.slack for node, size in compacted.items())
+    evidence = f"all nodes after compaction, in MiB: {before:,.0f} between the rounds → {after:,.0f} at the end"
+    means = ", ".join(f"{node} {used[node]:,.0f} ({size:,.0f} compacted)" for node, size in compacted.items())
+    return is_level and is_reclaimed, f"{evidence}; final means: {means}"
 
 
 def levels_off(run, resource):

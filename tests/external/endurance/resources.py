@@ -31,12 +31,15 @@ class Resource:
 
 # The number of tombstones follows the rate of deletes, which varies, so it is judged against that rate.
 TOMBSTONES = Resource("Tombstones", "")
+# Disk space rises and falls between compactions, in a cycle of about 25 minutes. The means of two shorter periods would
+# only show its phase, so it is judged by what remains after `quorate compact`.
+DISK_SPACE = Resource("Disk space", "MiB", 0.15, 16)
 RESOURCES = [
     Resource("Memory", "MiB", 0.10, 8),
     Resource("Open files", "", 0.10, 5),
     Resource("Reader threads", "", pool_size=64 + 8),  # see node/server/src/disk/reader_threads.rs
     Resource("Other threads", "", 0, 2),
-    Resource("Disk space", "MiB", 0.15, 16),
+    DISK_SPACE,
     Resource("Hints", "", 0, 20),
     TOMBSTONES,
 ]
@@ -92,6 +95,16 @@ class Sampler:
             metrics["hints_pending"],
             metrics['tombstones{state="live"}'],
         ]
+
+    def compacted_sizes(self):
+        """Compacts all stores, and returns the MiB that each member then uses."""
+        self.cluster.retry("compact")
+        sizes = defaultdict(list)
+        for _ in range(10):  # The old files are deleted in the background, when their last reader ends.
+            time.sleep(1)
+            for node in self.cluster.members:
+                sizes[node].append(disk_usage(self.cluster.home(node) / "data") / MIB)
+        return {node: min(values) for node, values in sizes.items()}
 
     def stop(self):
         self.stopping.set()
