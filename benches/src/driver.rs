@@ -3,7 +3,7 @@
 //! A driver for another store implements [`Driver`]. The driver decides how many connections it
 //! needs. It measures nothing, and retries only where the store's usual client does, except in the failover
 //! comparison. To add a driver, give it a variant in [`TargetStore`] and a match arm in
-//! `runner::run_against`.
+//! `runner::run`.
 
 #[cfg(feature = "etcd")]
 pub(crate) mod etcd;
@@ -18,6 +18,7 @@ use bytes::Bytes;
 use quorate_wire::{ErrorBody, ErrorCode, Mode};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use tokio::time::timeout;
 
 use crate::saved_records::SavedContext;
 
@@ -26,6 +27,19 @@ use crate::saved_records::SavedContext;
 pub(crate) const ETCD_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long the etcd driver keeps retrying. This is also the default timeout of Quorate's client library.
 pub(crate) const ETCD_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest wait for any store. It is above the stores' own timeouts, so that it ends only the requests to
+/// a server that hangs, and shorter stalls appear in the latencies.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Waits for a request. After [`RESPONSE_TIMEOUT`], cancels it and fails with `unknown_outcome`.
+pub(crate) async fn with_timeout<T>(
+    request: impl Future<Output = Result<T, ErrorBody>>,
+) -> Result<T, ErrorBody> {
+    timeout(RESPONSE_TIMEOUT, request).await.unwrap_or_else(|_| {
+        let message = format!("the store did not respond within {RESPONSE_TIMEOUT:?}");
+        Err(ErrorBody::new(ErrorCode::UnknownOutcome, message))
+    })
+}
 
 /// A store under load. All clients on a thread share one driver, and call it concurrently.
 pub(crate) trait Driver: Debug + Send + Sync + 'static {

@@ -33,7 +33,7 @@ mod terminal;
 mod units;
 mod worker;
 
-use std::{process::ExitCode, time::Duration};
+use std::{pin::pin, process::ExitCode, time::Duration};
 
 use clap::Parser as _;
 use either as _; // see the manifest
@@ -69,21 +69,28 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the load, and publishes its report. Returns false if the report shows a failure.
+/// Measures `--target` and then each store of `--also`, and publishes the report. Returns false if it shows a
+/// failure. An error or a signal while one of the other stores is measured does not cost the earlier results.
 async fn run(options: RunOptions) -> Result<bool, ErrorBody> {
     let options = options.validated()?;
-    let running = Box::pin(runner::run(&options));
-    let report = if options.fault.is_some() {
-        // Dropping the run reverts its faults, so that Ctrl-C does not leave the cluster broken.
-        let interrupted = terminal::shutdown_signal().map_err(internal_error)?;
+    let mut interrupted = pin!(terminal::shutdown_signal().map_err(internal_error)?);
+    // Dropping the run reverts its faults, so that Ctrl-C does not leave the cluster broken.
+    let mut report = tokio::select! {
+        biased;
+        () = &mut interrupted => Err(internal_error("interrupted; no results were written")),
+        report = Box::pin(runner::run(&options)) => report,
+    }?;
+    for target in &options.also {
+        let other = RunOptions { target: target.clone(), fault: None, ..options.clone() };
         tokio::select! {
             biased;
-            () = interrupted => Err(internal_error("interrupted; no results were written")),
-            report = running => report,
+            () = &mut interrupted => {
+                report.add_other_store(target.name(), Err(internal_error("interrupted")));
+                break;
+            }
+            results = Box::pin(runner::run(&other)) => report.add_other_store(target.name(), results),
         }
-    } else {
-        running.await
-    }?;
+    }
     report.publish(&options.outputs).map_err(internal_error)?;
     Ok(report.is_success())
 }

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_wire::Mode;
+use quorate_wire::{ErrorBody, Mode};
 use serde_json::{Value, json};
 
 use crate::{
@@ -108,10 +108,10 @@ pub(crate) struct RunReport {
     pub(crate) lost_writes: Option<u64>,
     /// Why the verification could not be completed.
     pub(crate) verification_error: Option<String>,
-    /// The kinds of operations that have only failed, each with an error message.
+    /// Describes each kind of operation that has only failed, and each other store whose run has failed.
     pub(crate) failures: Vec<String>,
     /// Reports of other stores under the same load.
-    pub(crate) other_stores: Vec<Self>,
+    other_stores: Vec<Self>,
     /// The search that has found this run's rate.
     pub(crate) search: Option<RateSearch>,
     /// A summary of each run that was merged into this report.
@@ -174,12 +174,28 @@ impl RunReport {
         self.series.push(sample.json());
     }
 
+    /// Adds the run against another store. If that has failed, this report lists the failure as its own, so that
+    /// every output shows it, and so does `merge`.
+    pub(crate) fn add_other_store(&mut self, name: &str, results: Result<Self, ErrorBody>) {
+        match results {
+            Ok(other) => {
+                if !other.is_success() {
+                    let reasons: Vec<_> =
+                        other.verdict().into_iter().chain(other.warnings()).collect();
+                    self.failures
+                        .push(format!("the run against {name} failed: {}", reasons.join("; ")));
+                }
+                self.other_stores.push(other);
+            }
+            Err(error) => self.failures.push(format!("{name} was not measured: {error}")),
+        }
+    }
+
     /// Returns true if the run has done all that was asked for, and has found no anomaly in any store.
     pub(crate) fn is_success(&self) -> bool {
         self.has_no_anomalies()
             && self.failures.is_empty()
             && self.verification_error.is_none()
-            && self.other_stores.iter().all(Self::is_success)
             && self.is_verified() == self.lost_writes.is_some()
             && !self.events.iter().any(FaultEvent::has_failed)
             && self.search.as_ref().is_none_or(|search| search.highest_rate.is_some())
@@ -407,6 +423,10 @@ impl RunReport {
             lines.push(
                 "each record has one writer, so a put needs no read; see --shared-keys".to_owned(),
             );
+        } else if load.workload == OpMix::F {
+            lines.push(
+                "in the throughput, a read-modify-write counts as a get and a put".to_owned(),
+            );
         }
         if load.shared_keys || total.contention.has_occurred() {
             lines.push(total.contention.text());
@@ -415,18 +435,24 @@ impl RunReport {
         lines.extend(self.merged_runs_text());
         lines.extend(self.events.iter().map(FaultEvent::text));
         lines.push(format!("errors: {}", total.errors_text()));
-        if self.lost_writes.is_some() || !self.has_no_anomalies() {
-            let [lost, stale, duplicated, resurrected] =
-                [self.lost_writes.unwrap_or(0), total.stale, total.duplicated, total.resurrected]
-                    .map(units::count);
-            lines.push(format!(
-                "{}: {lost} lost, {stale} stale, {duplicated} duplicated, {resurrected} resurrected",
-                if self.is_verified() { "verified" } else { "only partly checked" }
-            ));
-        }
+        lines.extend(self.verdict());
         lines.extend(self.search.as_ref().map(|search| format!("\n{}", search.text())));
         lines.extend(self.warnings().iter().map(|warning| format!("warning: {warning}")));
         lines.join("\n") + "\n"
+    }
+
+    /// Lists the anomalies, if the run was asked to verify or has found one.
+    fn verdict(&self) -> Option<String> {
+        let total = &self.total;
+        let [lost, stale, duplicated, resurrected] =
+            [self.lost_writes.unwrap_or(0), total.stale, total.duplicated, total.resurrected]
+                .map(units::count);
+        (self.lost_writes.is_some() || !self.has_no_anomalies()).then(|| {
+            format!(
+                "{}: {lost} lost, {stale} stale, {duplicated} duplicated, {resurrected} resurrected",
+                if self.is_verified() { "verified" } else { "only partly checked" }
+            )
+        })
     }
 
     /// Describes what the load has cost the servers and the load generator.

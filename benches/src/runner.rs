@@ -1,5 +1,4 @@
-//! The steps of a run: create records, warm up, measure while faults are injected, and verify. Then
-//! the same for each other store to compare.
+//! The steps of a run: create records, warm up, measure while faults are injected, and verify.
 
 mod loading;
 mod measurement;
@@ -24,6 +23,7 @@ use crate::{
         http::Http,
         quorate::{self, Quorate},
         redis::Redis,
+        with_timeout,
     },
     errors::{internal_error, usage_error},
     fault::FaultSchedule,
@@ -38,24 +38,9 @@ use crate::{
     worker::{LoadClient, RunState},
 };
 
-/// Measures `--target`, and then each store of `--also`. If one of those cannot be measured, the report keeps
-/// the other results, and lists the failure.
+/// Connects to the store of `--target`, and runs the load against it.
 pub(crate) async fn run(run: &RunOptions) -> Result<RunReport, ErrorBody> {
-    let mut report = run_against(run, &run.target).await?;
-    let without_faults = RunOptions { fault: None, ..run.clone() };
-    for other in &run.also {
-        match run_against(&without_faults, other).await {
-            Ok(results) => report.other_stores.push(results),
-            Err(error) => {
-                report.failures.push(format!("{} was not measured: {error}", other.name()));
-            }
-        }
-    }
-    Ok(report)
-}
-
-/// Connects to one store, and runs the load against it.
-async fn run_against(run: &RunOptions, target: &TargetStore) -> Result<RunReport, ErrorBody> {
+    let target = &run.target;
     let profile = || profile_path(run.profile.as_deref(), run.dir.as_deref());
     let servers = match target {
         TargetStore::Quorate => {
@@ -84,14 +69,16 @@ async fn run_against(run: &RunOptions, target: &TargetStore) -> Result<RunReport
         TargetStore::Http(all) => {
             let connect = |thread| {
                 let (all, bucket) = (all.rotated(thread), run.bucket().to_owned());
-                async move { Ok(Http::connect(&all, &bucket).await?.identified().await) }
+                with_timeout(
+                    async move { Ok(Http::connect(&all, &bucket).await?.identified().await) },
+                )
             };
             run_with_driver(run, name, servers, threads, connect).await
         }
         TargetStore::Redis { servers: all, waitaof } => {
             let connect = |thread| {
                 let (all, waitaof) = (all.rotated(thread), *waitaof);
-                async move { Redis::connect(&all, waitaof).await }
+                with_timeout(async move { Redis::connect(&all, waitaof).await })
             };
             run_with_driver(run, name, servers, threads, connect).await
         }
@@ -100,10 +87,10 @@ async fn run_against(run: &RunOptions, target: &TargetStore) -> Result<RunReport
             let (clients, retries) = (run.clients.div_ceil(threads), run.retries_etcd_requests);
             let connect = |thread| {
                 let all = all.rotated(thread);
-                async move {
+                with_timeout(async move {
                     let driver = Etcd::connect(&all.addresses, clients).await;
                     driver.map(|driver| driver.with_retries(retries))
-                }
+                })
             };
             run_with_driver(run, name, servers, threads, connect).await
         }
@@ -243,13 +230,14 @@ where
         loading::save_records(&shared, clients, &saved_path);
     }
     if run.verify {
-        let lost = if counts {
-            verification::verify_counters(&shared, &before).await
+        let mut lost = Vec::new();
+        let verified = if counts {
+            verification::verify_counters(&shared, &before, &mut lost).await
         } else {
-            verification::count_lost_writes(&shared).await
+            verification::find_lost_writes(&shared, &mut lost).await
         };
-        report.verification_error = lost.as_ref().err().map(ToString::to_string);
-        report.lost_writes = Some(lost.unwrap_or(0));
+        report.verification_error = verified.err().map(|error| error.to_string());
+        report.lost_writes = Some(verification::report_lost(&shared, lost));
         report.total.add_anomalies(&shared.take_stats());
     }
     let closing = (0..threads).map(|thread| {

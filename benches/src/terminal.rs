@@ -1,25 +1,34 @@
 //! Prints notes, errors and tables, and catches Ctrl-C.
 
-use std::io::{self, Write as _};
+use std::{
+    fs,
+    future::poll_fn,
+    io::{self, Write as _},
+    task::Poll,
+};
 
 use comfy_table::{CellAlignment, Table, presets::NOTHING};
 use quorate_wire::ErrorBody;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Keeps SIGINT, SIGTERM and SIGHUP from ending the process. The future completes once one has arrived.
+/// Keeps SIGINT, SIGTERM and SIGHUP from ending the process. The future completes once one has arrived. Under
+/// `nohup`, SIGHUP stays ignored.
 pub(crate) fn shutdown_signal() -> io::Result<impl Future<Output = ()>> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut hangup = signal(SignalKind::hangup())?;
-    Ok(async move {
-        tokio::select! {
-            biased; // The order does not matter.
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-            _ = hangup.recv() => {}
-        }
-    })
+    let mut kinds = vec![SignalKind::interrupt(), SignalKind::terminate()];
+    kinds.extend(Some(SignalKind::hangup()).filter(|kind| !is_ignored(*kind)));
+    let mut signals = kinds.into_iter().map(signal).collect::<io::Result<Vec<_>>>()?;
+    Ok(poll_fn(move |context| {
+        let has_arrived = signals.iter_mut().any(|signal| signal.poll_recv(context).is_ready());
+        if has_arrived { Poll::Ready(()) } else { Poll::Pending }
+    }))
+}
+
+fn is_ignored(kind: SignalKind) -> bool {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & (1 << (kind.as_raw_value() - 1)) != 0)
 }
 
 /// Prints a line on stderr. Ignores errors: a run must not fail because nobody reads its progress.

@@ -22,7 +22,7 @@ use tokio::{task::JoinSet, time::sleep};
 
 use crate::{
     acked_write_checker::{ReadCheck, WriteLedger, WriteOutcome},
-    driver::{Driver, ReadValues},
+    driver::{Driver, ReadValues, with_timeout},
     errors::is_invalid_request,
     key_distribution::KeyChooser,
     key_value_generator::{self, KeyNames, RunIdentity, ValueId},
@@ -219,7 +219,8 @@ impl<D: Driver> LoadClient<D> {
         let start = shared.ledger.begin_read(record);
         let started = Instant::now();
         let count = self.rng.random_range(1..=100);
-        let values = self.thread().driver.scan(&shared.key_names.key(record), count).await;
+        let key = shared.key_names.key(record);
+        let values = with_timeout(self.thread().driver.scan(&key, count)).await;
         self.thread().with_stats(|stats| match values {
             Ok(values) => {
                 stats.record_success(OpKind::Get, due.elapsed(), started.elapsed());
@@ -233,7 +234,8 @@ impl<D: Driver> LoadClient<D> {
         let shared = &*self.shared;
         let record = self.read_chooser.next(&mut self.rng, shared.record_count());
         let started = Instant::now();
-        let outcome = self.thread().driver.increment(&shared.key_names.key(record)).await;
+        let outcome =
+            with_timeout(self.thread().driver.increment(&shared.key_names.key(record))).await;
         shared.ledger.record_increment(record, outcome.as_ref().err());
         self.thread().with_stats(|stats| match outcome {
             Ok(()) => stats.record_success(OpKind::Put, due.elapsed(), started.elapsed()),
@@ -245,7 +247,7 @@ impl<D: Driver> LoadClient<D> {
     async fn checked_read(&self, record: usize) -> Result<CheckedRead<D>, ErrorBody> {
         let shared = &*self.shared;
         let start = shared.ledger.begin_read(record);
-        let read = self.thread().driver.read(&shared.key_names.key(record)).await?;
+        let read = with_timeout(self.thread().driver.read(&shared.key_names.key(record))).await?;
         Ok((shared.ledger.check_read(record, &read.values, start), read))
     }
 
@@ -329,7 +331,8 @@ impl<D: Driver> LoadClient<D> {
         let sequence = self.shared.ledger.begin_shared_write(record, &read.values);
         let value = self.new_value(record, sequence);
         let key = self.shared.key_names.key(record);
-        let written = self.thread().driver.write(&key, value, read.context.as_ref()).await;
+        let written =
+            with_timeout(self.thread().driver.write(&key, value, read.context.as_ref())).await;
         let outcome = match written.as_ref().map_err(|body| body.code) {
             Ok(_) => WriteOutcome::Acknowledged,
             Err(ErrorCode::UnknownOutcome) => WriteOutcome::Unknown,
@@ -393,8 +396,8 @@ impl<D: Driver> LoadClient<D> {
         let value = self.new_value(record, sequence);
         let key = self.shared.key_names.key(record);
         let started = Instant::now();
-        let written =
-            self.thread().driver.write(&key, value, self.owned[own].context.as_ref()).await;
+        let context = self.owned[own].context.as_ref();
+        let written = with_timeout(self.thread().driver.write(&key, value, context)).await;
         self.record_put(written.as_ref().err(), due, started);
         match written {
             Ok(context) => {

@@ -1,8 +1,14 @@
 //! Runs the load generator against a real cluster, and checks its results.
 
-use std::{fs, net::SocketAddr, thread};
+use std::{
+    fs,
+    net::{SocketAddr, TcpListener},
+    path::Path,
+    process::Stdio,
+    thread,
+};
 
-use quorate_harness::{DevCluster, Ports, wait_until, words};
+use quorate_harness::{DevCluster, Ports, quorate_bench, signal, wait_until, words};
 use serde_json::Value;
 
 #[test]
@@ -80,6 +86,31 @@ fn bench_measures_http_and_redis_without_leaking_token() {
     let stats: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert!(!output.status.success() && stats["ops"].is_u64(), "{output:?}");
     assert!(stats["failures"].to_string().contains("redis was not measured"), "{stats}");
+}
+
+#[test]
+#[ignore = "second tier"]
+fn results_are_kept_if_another_store_hangs_or_its_run_is_interrupted() {
+    let dev = DevCluster::with_nodes(1);
+    for (name, reason) in [("INT", "interrupted"), ("HUP", "the store did not respond")] {
+        let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut bench = dev.program(Path::new("nohup"));
+        bench.arg(quorate_bench());
+        bench.args(words("run --workload put --clients 2 --records 2 --duration 1s --json -"));
+        bench.arg(format!("--also=redis://{}", silent.local_addr().unwrap()));
+        let mut child = bench.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        silent.set_nonblocking(true).unwrap();
+        let _connection = wait_until("the second run begins", || {
+            assert_eq!(child.try_wait().unwrap(), None);
+            silent.accept().ok()
+        });
+        signal(child.id(), name);
+        let output = child.wait_with_output().unwrap();
+        let stats: Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert!(output.status.code() == Some(1) && stats["ops"].is_u64(), "{output:?}");
+        let failure = format!("redis was not measured: {reason}");
+        assert!(stats["failures"].to_string().contains(&failure), "{stats}");
+    }
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //!
 //! A connection carries one operation at a time, as with most clients of these protocols. It has no
 //! task and no queue of its own, because the load generator competes with the servers for the
-//! CPU. It has no timeout, because a timeout would hide a stall from the latencies.
+//! CPU. It has no timeout, because it also carries long polls.
 
 use std::{
     io,

@@ -27,6 +27,10 @@ enum Behaviour {
     FailsUpdates(ErrorCode),
     /// Fails the reads of records that exist.
     FailsReads,
+    /// Loses the writes of the first record, and fails the reads of the second once it exists.
+    LosesOneRecordAndHidesAnother,
+    /// Never responds to an update.
+    Hangs,
     /// Takes 300 ms for each update.
     UpdatesSlowly,
     /// Drops the first increment of one counter, and applies that of another with an unknown outcome.
@@ -52,7 +56,8 @@ impl Driver for MemoryStore {
             thread::sleep(Duration::from_millis(1));
         }
         let values = self.1.lock().unwrap().values.get(key).cloned().unwrap_or_default();
-        if self.0 == Behaviour::FailsReads && !values.is_empty() {
+        let is_hidden = self.0 == Behaviour::LosesOneRecordAndHidesAnother && key.ends_with('1');
+        if (self.0 == Behaviour::FailsReads || is_hidden) && !values.is_empty() {
             return Err(ErrorBody::new(ErrorCode::InvalidArgument, "the reason"));
         }
         let context = values.last().map(|(number, _)| *number);
@@ -71,6 +76,10 @@ impl Driver for MemoryStore {
             return Err(ErrorBody::new(code, "the reason"));
         } else if self.0 == Behaviour::UpdatesSlowly && context.is_some() {
             tokio::time::sleep(Duration::from_millis(300)).await;
+        } else if self.0 == Behaviour::Hangs && context.is_some() {
+            std::future::pending::<()>().await;
+        } else if self.0 == Behaviour::LosesOneRecordAndHidesAnother && key.ends_with('0') {
+            return Ok(None);
         }
         let contents = &mut *self.1.lock().unwrap();
         contents.writes += 1;
@@ -171,6 +180,20 @@ async fn failed_verification_keeps_the_measurement() {
 }
 
 #[tokio::test]
+async fn unreadable_record_does_not_hide_a_lost_one() {
+    let report = run_in_memory(Behaviour::LosesOneRecordAndHidesAnother, PUTS).await;
+    assert!(report.verification_error.is_some());
+    assert_eq!(report.lost_writes, Some(1));
+}
+
+#[tokio::test]
+#[ignore = "second tier"]
+async fn run_ends_although_the_store_hangs() {
+    let report = run_until(Behaviour::Hangs, PUTS, |report| report.total.errors() > 0).await;
+    assert!(report.failures[0].contains("did not respond"), "{:?}", report.failures);
+}
+
+#[tokio::test]
 async fn operations_that_finish_after_the_end_count_only_towards_latency() {
     let report =
         run_until(Behaviour::UpdatesSlowly, PUTS, |report| report.total.late.put > 0).await;
@@ -230,8 +253,14 @@ async fn lost_increment_is_not_hidden_by_unknown_outcome_on_another_counter() {
 #[tokio::test]
 async fn lost_write_in_another_store_fails_the_run() {
     let mut report = run_in_memory(Behaviour::KeepsSiblings, SHARED).await;
-    report.other_stores.push(run_in_memory(Behaviour::LosesOneWrite, SHARED).await);
+    report.add_other_store("second", Ok(run_in_memory(Behaviour::KeepsSiblings, SHARED).await));
+    assert!(report.is_success());
+    report.add_other_store("third", Ok(run_in_memory(Behaviour::LosesOneWrite, SHARED).await));
     assert!(!report.is_success());
+    // The HTML report shows the warnings, and `merge` reads the failures.
+    for field in ["warnings", "failures"] {
+        assert!(report.json()[field].to_string().contains("third failed: verified: 1 lost"));
+    }
 }
 
 #[tokio::test]

@@ -16,24 +16,30 @@ use crate::{
 /// The number of lost records whose keys are printed.
 const PRINTED_KEYS_MAX: usize = 10;
 
-/// Counts the records that have lost an acknowledged write. The write may still be in an undelivered hint, so
-/// if it appears within `lost_after`, it counts as a stale read instead.
-pub(super) async fn count_lost_writes<D: Driver>(
+/// Adds the records that have lost an acknowledged write to `lost`. The write may still be in an undelivered
+/// hint, so if it appears within `lost_after`, it counts as a stale read instead.
+///
+/// Fails if a record cannot be read. `lost` then still has what the other clients have found.
+pub(super) async fn find_lost_writes<D: Driver>(
     shared: &Arc<RunState<D>>,
-) -> Result<u64, ErrorBody> {
+    lost: &mut Vec<usize>,
+) -> Result<(), ErrorBody> {
     let wait = shared.options.lost_after;
     print_note(&format!("verifying all records; a missing write has {wait:?} to appear"));
     let mut reading = spawn_clients(shared.new_clients(shared.options.clients), find_lost_records);
-    let mut lost = Vec::new();
+    let mut outcome = Ok(());
     while let Some(records) = reading.join_next().await {
-        lost.extend(records.map_err(internal_error)??);
+        match records.map_err(internal_error)? {
+            Ok(records) => lost.extend(records),
+            Err(error) => outcome = Err(error),
+        }
     }
-    lost.sort_unstable();
-    Ok(report_lost(shared, &lost))
+    outcome
 }
 
 /// Prints the first keys of the lost records, and returns the number of all.
-fn report_lost<D: Driver>(shared: &RunState<D>, lost: &[usize]) -> u64 {
+pub(super) fn report_lost<D: Driver>(shared: &RunState<D>, mut lost: Vec<usize>) -> u64 {
+    lost.sort_unstable();
     for record in lost.iter().take(PRINTED_KEYS_MAX) {
         print_note(&format!("lost: {}", shared.key_names.key(*record)));
     }
@@ -63,28 +69,30 @@ async fn find_lost_records<D: Driver>(client: LoadClient<D>) -> Result<Vec<usize
     Ok(missing)
 }
 
-/// Counts the counters that have lost an acknowledged increment since they had the values `before`. One that
-/// has grown too much is recorded as a duplicate.
+/// Adds the counters that have lost an acknowledged increment since they had the values `before` to `lost`. One
+/// that has grown too much is recorded as a duplicate.
 ///
 /// Each counter has its own bounds. In a sum, an increment with an unknown outcome could hide a lost one.
 pub(super) async fn verify_counters<D: Driver>(
     shared: &Arc<RunState<D>>,
     before: &[u64],
-) -> Result<u64, ErrorBody> {
+    lost: &mut Vec<usize>,
+) -> Result<(), ErrorBody> {
     // Like a write, an increment may still be in a hint.
     let deadline = Instant::now() + shared.options.lost_after;
     loop {
-        let (mut lost, mut duplicated) = (Vec::new(), 0);
+        let (mut missing, mut duplicated) = (Vec::new(), 0);
         for (record, value) in read_counters(shared).await?.into_iter().enumerate() {
             let [least, most] = shared.ledger.increment_bounds(record);
             if value < before[record] + least {
-                lost.push(record);
+                missing.push(record);
             }
             duplicated += u64::from(before[record] + most < value);
         }
-        if lost.is_empty() || deadline <= Instant::now() {
+        if missing.is_empty() || deadline <= Instant::now() {
             shared.threads[0].with_stats(|stats| stats.duplicated += duplicated);
-            return Ok(report_lost(shared, &lost));
+            lost.append(&mut missing);
+            return Ok(());
         }
         sleep(RETRY_PAUSE).await;
     }
