@@ -520,7 +520,7 @@ impl World {
     /// Tells the oracles that a node may have lost everything on its disk.
     fn record_possible_loss(&mut self, node: usize) {
         self.record_directory_corruption(node);
-        self.message_oracle.record_directory_loss(node, self.now);
+        self.record_directory_loss(node);
         // Go through all keys: the node may also hold keys that it no longer owns, or does not own yet.
         for key in 0..self.layout.owners.len() {
             let key = u32::try_from(key).expect("a run has few keys");

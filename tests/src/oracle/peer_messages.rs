@@ -84,16 +84,13 @@ pub struct MessageOracle {
     coordinators: BTreeMap<OpIndex, Option<usize>>,
     /// When a node last lost its data directory, or the identity stored there.
     pub(crate) lost_at: BTreeMap<usize, u64>,
+    /// The unacknowledged writes that a node held when it lost its data directory.
+    lost_copies: BTreeSet<(usize, OpIndex)>,
 }
 
 impl MessageOracle {
     fn process(&mut self, node: usize) -> &mut ProcessState {
         self.processes.entry(node).or_default()
-    }
-
-    /// Records that a node has lost its data directory, or the identity stored there.
-    pub fn record_directory_loss(&mut self, node: usize, at: u64) {
-        self.lost_at.insert(node, at);
     }
 
     /// Records that a node has created a version for an operation.
@@ -123,7 +120,7 @@ impl MessageOracle {
             self.process(node).quarantining = false;
         }
         if let NodeEvent::DirectoryFenced { .. } = event {
-            self.record_directory_loss(node, at);
+            self.lost_at.insert(node, at);
         }
     }
 }
@@ -510,6 +507,16 @@ impl World {
         Err(ownership_handoff::deleted_too_early(holder, number, &names, self.now))
     }
 
+    /// Records that a node is about to lose its data directory, or the identity stored there.
+    pub(crate) fn record_directory_loss(&mut self, node: usize) {
+        self.message_oracle.lost_at.insert(node, self.now);
+        for (index, op) in (0..).map(OpIndex).zip(&self.history.ops) {
+            if matches!(op.outcome, OpStatus::Unknown) && self.holds_write(node, index) {
+                self.message_oracle.lost_copies.insert((node, index));
+            }
+        }
+    }
+
     /// Checks that the replicas which a coordinator counts for a write's quorum really hold the write. If the
     /// coordinator knows that a replica lost its data directory, only that replica's new directory counts.
     pub(crate) fn check_counted_replicas(
@@ -555,9 +562,11 @@ impl World {
                     all.partition(|node| self.holds_write(*node, index));
                 let lost_unnoticed = lacking.iter().filter(|other| {
                     let lost_at = self.message_oracle.lost_at.get(other);
-                    named.contains(&self.processes[**other].name)
-                        && !may_be_wiped(other)
-                        && lost_at.is_some_and(|at| self.history.op(index).started < *at)
+                    let was_counted = named.contains(&self.processes[**other].name)
+                        && lost_at.is_some_and(|at| self.history.op(index).started < *at);
+                    // The replica that received the counted hint need not have been counted itself.
+                    let had_copy = self.message_oracle.lost_copies.contains(&(**other, index));
+                    (was_counted || had_copy) && !may_be_wiped(other)
                 });
                 let missing = usize::from(w).saturating_sub(stored.len());
                 let reason =
