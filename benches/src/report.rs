@@ -174,8 +174,8 @@ impl RunReport {
         self.series.push(sample.json());
     }
 
-    /// Adds the run against another store. If that has failed, this report lists the failure as its own, so that
-    /// every output shows it, and so does `merge`.
+    /// Adds the run against another store. If that has failed, this report lists the failure as its own, so
+    /// that every output shows it, and so does `merge`.
     pub(crate) fn add_other_store(&mut self, name: &str, results: Result<Self, ErrorBody>) {
         match results {
             Ok(other) => {

@@ -69,8 +69,8 @@ async fn find_lost_records<D: Driver>(client: LoadClient<D>) -> Result<Vec<usize
     Ok(missing)
 }
 
-/// Adds the counters that have lost an acknowledged increment since they had the values `before` to `lost`. One
-/// that has grown too much is recorded as a duplicate.
+/// Adds the counters that have lost an acknowledged increment since they had the values `before` to `lost`.
+/// One that has grown too much is recorded as a duplicate.
 ///
 /// Each counter has its own bounds. In a sum, an increment with an unknown outcome could hide a lost one.
 pub(super) async fn verify_counters<D: Driver>(
