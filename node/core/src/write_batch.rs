@@ -22,6 +22,7 @@ use quorate_gossip::Instant;
 use quorate_model::{
     gc_epoch::GcEpoch,
     quorum::{Nodes, Quorum, Threshold},
+    storage::RecordKey,
     versions::{Dot, VersionSet, counter::IncrementAckState},
 };
 use quorate_ring::NodeId;
@@ -218,6 +219,22 @@ pub(crate) fn abort_all_batches(cx: &mut Cx<'_>, operations: &mut Operations) {
         if let Some(batch) = operations.get::<WriteBatchOp>(handle) {
             let flow = batch.finish_without_acks(cx);
             operations.reschedule_or_remove(handle, flow);
+        }
+    }
+}
+
+/// Makes all batches stop counting the local copies that may be lost.
+pub(crate) fn stop_counting_lost_copies(
+    me: NodeId,
+    operations: &mut Operations,
+    is_lost: impl Fn(&RecordKey) -> bool,
+) {
+    for handle in operations.handles_of_type::<WriteBatchOp>() {
+        let entries = operations.get::<WriteBatchOp>(handle).map(|batch| &mut batch.entries);
+        for entry in entries.into_iter().flatten().filter(|entry| !entry.record.is_empty()) {
+            if is_lost(&entry.write.record_key) {
+                entry.acks.retain(|node| *node != me);
+            }
         }
     }
 }

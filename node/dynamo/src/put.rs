@@ -26,6 +26,7 @@ pub mod start;
 pub mod timestamp_and_expiry;
 
 use bytes::Bytes;
+use quorate_model::storage::RecordKey;
 use quorate_ring::NodeId;
 use quorate_runtime::{
     context::{Cx, Origin},
@@ -370,6 +371,27 @@ pub fn stop_counting_local_acks(operations: &mut Operations, me: NodeId) {
             && let WritePhase::Replicating(replication, _) = &mut write.phase
         {
             replication.forget_ack(me);
+        }
+    }
+}
+
+/// Makes the writes whose local copies may be lost store them again, and stop counting them until then.
+///
+/// Recovery restores only what the other replicas have at that moment. If a write that none of them has yet
+/// still counted this node, a quorum read could miss it.
+pub fn replace_lost_local_copies(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    is_lost: impl Fn(&RecordKey) -> bool,
+) {
+    for handle in operations.handles_of_type::<WriteOp>() {
+        if let Some(write) = operations.get::<WriteOp>(handle)
+            && let WritePhase::Replicating(replication, _) = &mut write.phase
+            && is_lost(&write.coordinator.write.record_key)
+        {
+            replication.on_local_copy_lost(cx, handle);
+            let next = write.next_wakeup();
+            operations.reschedule_or_remove(handle, next);
         }
     }
 }

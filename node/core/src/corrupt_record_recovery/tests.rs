@@ -144,6 +144,45 @@ fn record_written_over_corrupt_one_is_flagged_as_possibly_incomplete() {
     assert!(suspect, "older versions may be lost");
 }
 
+/// Starts a write with W = 2 that only this node has stored. Returns its request and its messages.
+fn start_write(fixture: &mut Fixture, key: &str) -> (u64, Vec<(NodeId, RpcId)>) {
+    let request = fixture.put(key, |_| {});
+    assert!(fixture.stored_record(key).is_some());
+    (request, fixture.take_replicate_messages())
+}
+
+#[test]
+fn write_counts_its_corrupt_local_copy_only_after_storing_it_again() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.find_owned_or_unowned_key(true);
+    let (request, copies) = start_write(&mut fixture, &key);
+    fixture.store_raw_record(&key, CORRUPT_BYTES);
+    fixture.node.shared.replica.clear_cache();
+    read(&mut fixture, &key);
+    for fetch in take_fetches(&mut fixture) {
+        respond(&mut fixture, fetch, ReplicaKeyState::Absent);
+    }
+    fixture.ack_durable(copies[0].0, copies[0].1);
+    assert_eq!(fixture.expect_written(request).durable_on.len(), 2);
+    let record = fixture.stored_record(&key).expect("this node is one of the two");
+    assert_eq!(record.version_set.siblings().len(), 1);
+}
+
+#[test]
+fn write_stores_its_local_copy_again_if_its_range_is_lost() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.find_owned_or_unowned_key(true);
+    let (request, copies) = start_write(&mut fixture, &key);
+    let record_key = fixture.record_key(&key);
+    let row = Write::Delete { table: Table::Objects, key: record_key.store_key() };
+    fixture.write_to_disk(vec![row]);
+    fixture.node.handle_lost_token_ranges(vec![LostTokenRange::new(1, u64::MAX)]);
+    fixture.ack_durable(copies[0].0, copies[0].1);
+    assert_eq!(fixture.expect_written(request).durable_on.len(), 2);
+    let record = fixture.stored_record(&key).expect("this node is one of the two");
+    assert_eq!(record.version_set.siblings().len(), 1);
+}
+
 #[test]
 fn recovery_stores_nothing_on_former_owner_after_cleanup() {
     let mut fixture = Fixture::new(4);

@@ -5,7 +5,7 @@
 use quorate_dynamo::{anti_entropy::AntiEntropy, put, replica_side};
 use quorate_gossip::{Event as MemberEvent, MemberState};
 use quorate_model::storage::{
-    Command,
+    Command, RecordKey,
     lost_range::{LostRangeChanges, RecordLossEvent},
 };
 use quorate_runtime::{
@@ -101,7 +101,20 @@ impl Components {
         if !corruption.location().is_hint() {
             self.anti_entropy.schedule_leaf_rescan(corruption.location().key.token);
         }
+        if let Corruption::Unreadable(lost) = corruption {
+            self.on_local_copies_lost(shared, |key| *key == lost.key);
+        }
         recover(&mut shared.cx(), &mut self.operations, &mut self.corruption_totals, corruption);
+    }
+
+    /// Keeps the writes that this node coordinates from counting copies that its disk may have lost.
+    pub(super) fn on_local_copies_lost(
+        &mut self,
+        shared: &mut SharedState,
+        is_lost: impl Fn(&RecordKey) -> bool,
+    ) {
+        put::replace_lost_local_copies(&mut shared.cx(), &mut self.operations, &is_lost);
+        write_batch::stop_counting_lost_copies(shared.cluster.me, &mut self.operations, &is_lost);
     }
 
     /// Notifies the components that the store has written a record or a hint.

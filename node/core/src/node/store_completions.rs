@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use quorate_model::storage::{
     Completion, IoId, UnreadableError,
-    lost_range::{LostRangeChanges, LostTokenRange, RecordLossEvent},
+    lost_range::{LostRangeChanges, LostTokenRange, RecordLossEvent, is_in_lost_range},
 };
 use quorate_runtime::{
     context::SharedState,
@@ -241,6 +241,9 @@ impl Components {
                     shared.replica.on_range_lost(shared.out.io_id_counter());
                 }
                 self.derived_tables().invalidate(&shared.cx(), RecordLossEvent::Gap(gap));
+                self.on_local_copies_lost(shared, |key| {
+                    is_in_lost_range(&[gap], key.bucket, key.token)
+                });
                 self.corruption_totals.found +=
                     u64::from(!self.rebalance.refill.is_known_lost_range(gap));
                 // The store has moved the readable rows that may be outdated into the quarantine.

@@ -2,7 +2,10 @@
 
 #![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of message")]
 
-use quorate_model::{storage::Command, versions::VersionVector};
+use quorate_model::{
+    storage::{Command, lost_range::LostTokenRange},
+    versions::VersionVector,
+};
 use quorate_runtime::{
     fixtures::{node_id, ring_change_config},
     message::{Message, RpcId, handoff::HandoffReceipt},
@@ -198,4 +201,15 @@ fn batch_ends_with_unknown_outcome_once_its_replicas_are_unreachable() {
         fixture.advance_ms(10);
     }
     assert_eq!(outcomes(&fixture, request), [Unknown]);
+}
+
+#[test]
+fn lost_local_copy_does_not_count() {
+    let mut fixture = cluster();
+    let request = fixture.request(Request::WriteBatch(batch(2)));
+    respond_to_lookups(&mut fixture, "");
+    let token = fixture.record_key("0").token;
+    fixture.node.handle_lost_token_ranges(vec![LostTokenRange::new(token, token)]);
+    respond_to_copies(&mut fixture, "0");
+    assert!(matches!(outcomes(&fixture, request), [Unknown, Written(_)]));
 }

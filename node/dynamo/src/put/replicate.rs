@@ -26,6 +26,7 @@ use quorate_runtime::{
     effect::internal_message::MissingDeltaBase,
     message::{Message, WriteAck},
     operation_table::{Reply, ReplyBody},
+    replica::OpHandle,
     resend_timer::ResendTimer,
 };
 use quorate_wire::Limit;
@@ -162,12 +163,27 @@ impl ReplicationPhase {
     /// record is sent to it again, and a fallback may replace it.
     pub(super) fn on_local_rejection(&mut self, cx: &mut Cx<'_>, limit: Limit) {
         let me = cx.cluster.me;
-        if limit == Limit::DiskFull
-            && (self.quorum.has_voter(me) || self.fallbacks.contains_key(&me))
-        {
+        if limit == Limit::DiskFull && self.may_count(me) {
             self.start_ack_timers(cx, me);
             self.on_replicate_response(cx, me, &WriteAck::Overloaded(limit));
         }
+    }
+
+    /// Handles the loss of the coordinator's own copy: sends the record to this node as to any other. A copy
+    /// that the disk has yet to store is newer than the loss, and counts as usual.
+    pub(super) fn on_local_copy_lost(&mut self, cx: &mut Cx<'_>, write: OpHandle) {
+        let me = cx.cluster.me;
+        let was_stored = cx.out.discard_delayed_ack(write)
+            || self.acks.acknowledging_nodes().any(|node| node == me);
+        if was_stored && self.may_count(me) {
+            self.forget_ack(me);
+            self.start_ack_timers(cx, me);
+            self.send_record(cx, me);
+        }
+    }
+
+    fn may_count(&self, node: NodeId) -> bool {
+        self.quorum.has_voter(node) || self.fallbacks.contains_key(&node)
     }
 
     /// Records that a node has stored the record. A hint counts only if it is durable, and a node that has
@@ -292,10 +308,10 @@ impl ReplicationPhase {
         });
         self.quorum = quorum;
         self.sender.rpc = self.sender.rpc.next_round_id();
-        // Unlike its first hint, this node's second one is acknowledged by a message, which has the old id.
-        let awaits_own_hint = self.pending.contains_key(me) && self.fallbacks.contains_key(&me);
+        // Unlike its first copy, this node's later ones are acknowledged by a message, which has the old id.
+        let awaits_own_copy = self.pending.contains_key(me) && self.may_count(me);
         self.pending.clear();
-        if awaits_own_hint {
+        if awaits_own_copy {
             self.start_ack_timers(cx, me);
             self.send_record(cx, me);
         }

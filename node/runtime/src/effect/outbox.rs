@@ -240,6 +240,11 @@ impl Outbox {
         }
     }
 
+    /// Drops the delayed result of an operation's local write. Returns false if there is none.
+    pub fn discard_delayed_ack(&mut self, op: OpHandle) -> bool {
+        self.delayed_acks.extract_if(.., |(delayed, _)| *delayed == op).count() > 0
+    }
+
     /// Fails the delayed local writes, because a quarantine removes their records.
     pub fn fail_delayed_acks(&mut self, limit: Limit) {
         for (op, _) in std::mem::take(&mut self.delayed_acks) {
