@@ -15,7 +15,7 @@ use quorate_sim::{
     world::clock::unix_ms,
 };
 use quorate_wire::{
-    BucketChange, BucketOptions, Condition, GetReply, GetRequest, Mode, Request, Response,
+    BucketChange, BucketOptions, Condition, GetReply, GetRequest, Limit, Mode, Request, Response,
     UpdateKind, WriteReply, WriteRequest,
 };
 
@@ -92,6 +92,20 @@ impl CounterFixture {
 
     fn add(&mut self, node: usize, amount: i64) -> WriteReply {
         self.write(node, Request::Put(self.increment(amount)))
+    }
+
+    /// Sends an increment of 1 that may fail.
+    fn try_increment(&mut self, node: usize) -> Response {
+        let request = Request::Put(WriteRequest { timeout_ms: 1_000, ..self.increment(1) });
+        let response = self.cluster.request(node, request, 1_000).expect("the node responds");
+        self.cluster.wait(500);
+        response
+    }
+
+    fn set_all_disks_full(&mut self, full: bool) {
+        for process in &mut self.cluster.world.processes {
+            process.disk.set_full(full);
+        }
     }
 
     fn delete(&mut self) {
@@ -273,6 +287,35 @@ fn node_at_subtotal_limit_forwards_increment() {
     }
     assert_eq!(hits.value(), Some(26));
     assert_eq!(hits.subtotal_count(), 4);
+}
+
+#[test]
+fn increments_through_full_disk_do_not_each_add_a_subtotal() {
+    let mut hits = CounterFixture::new(0);
+    let (full, other) = (hits.owners[0], hits.owners[1]);
+    hits.cluster.world.processes[full].disk.set_full(true);
+    for _ in 0..8 {
+        hits.add(full, 1);
+    }
+    let counter = hits.stored_counter(other).unwrap();
+    assert_eq!(counter.value(), Some(9));
+    assert!(counter.subtotals.len() <= hits.owners.len(), "{counter:?}");
+}
+
+#[test]
+fn increments_are_rejected_while_all_disks_are_full_and_resume_without_other_writes() {
+    let mut hits = CounterFixture::new(0);
+    let owner = hits.owners[0];
+    hits.set_all_disks_full(true);
+    // The first increment shows the replicas that their disks are full.
+    assert!(matches!(hits.try_increment(owner), Response::Error(_)));
+    let Response::Error(error) = hits.try_increment(owner) else { panic!("no disk has space") };
+    assert_eq!(error.limit, Some(Limit::DiskFull), "{error:?}");
+    hits.set_all_disks_full(false);
+    // Unless another write has done so, this increment shows them that there is space again.
+    let is_applied = matches!(hits.try_increment(owner), Response::Written(_));
+    hits.add(owner, 1);
+    assert_eq!(hits.value(), Some(2 + i64::from(is_applied)));
 }
 
 #[test]

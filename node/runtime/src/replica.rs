@@ -111,6 +111,8 @@ pub struct Replica {
     write_count: u64,
     /// True while the store persists a new reservation of actor epochs.
     is_extending_lease: bool,
+    /// True if a full disk has rejected a write, and has not accepted a record or a probe since.
+    is_disk_full: bool,
     /// True if completed writes survive a power cut (`durability = sync`).
     durable_writes: bool,
     active_keys: BTreeMap<Location, Box<ActiveKey>>,
@@ -178,6 +180,7 @@ impl Replica {
             counts_for_reads: false,
             write_count: 0,
             is_extending_lease: false,
+            is_disk_full: false,
             durable_writes,
             active_keys: BTreeMap::new(),
             cache: RecordCache::new(limits, identity.node),
@@ -701,7 +704,9 @@ impl Replica {
                 let present = entry.latest.version_set().is_some();
                 self.make_job_await_fsync(waits, present, &mut next.must_sync)
             }
-            Job::Coordinate(intent) => self.run_client_write_job(entry, location, caller, intent),
+            Job::Coordinate(intent) => {
+                self.run_client_write_job(io_ids, entry, location, caller, intent)
+            }
             Job::Expire { before_ms } => expire(entry, location, before_ms),
             Job::DeleteIfUnchanged(record, _) => {
                 self.drop_record_if_unchanged(io_ids, entry, location, caller, &record);

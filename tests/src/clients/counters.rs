@@ -8,10 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_core::node::Node;
-use quorate_model::{
-    storage::{RecordKey, Table, format},
-    versions::Actor,
-};
+use quorate_model::storage::{RecordKey, Table, format};
 use quorate_ring::Token;
 use quorate_runtime::effect::node_io::ClockReading;
 use quorate_wire::{
@@ -95,9 +92,6 @@ pub(crate) struct CounterClients {
     pub(crate) compactions: u64,
     /// When each node last adopted a configuration.
     adopted_at: BTreeMap<usize, u64>,
-    /// The subtotals that each node has used for a key since its disk became full. It holds them only in
-    /// memory, where they count towards its limit while writes of the key overlap.
-    unstored_subtotals: BTreeMap<RecordKey, BTreeMap<usize, BTreeSet<Actor>>>,
 }
 
 pub(crate) fn key_name(counter: usize) -> String {
@@ -128,7 +122,6 @@ impl CounterClients {
             guessed_time_ms: 0,
             compactions: 0,
             adopted_at: BTreeMap::new(),
-            unstored_subtotals: BTreeMap::new(),
         }
     }
 
@@ -479,18 +472,7 @@ impl World {
         }
     }
 
-    /// Records the actor of a node's write, which is a subtotal if the key is a counter.
-    pub(crate) fn record_subtotal(&mut self, node: usize, key: &RecordKey, actor: Actor) {
-        let unstored = &mut self.counters.unstored_subtotals;
-        if self.processes[node].disk.is_full() {
-            unstored.entry(key.clone()).or_default().entry(node).or_default().insert(actor);
-        } else if let Some(by_node) = unstored.get_mut(key) {
-            by_node.remove(&node);
-        }
-    }
-
-    /// Returns the most subtotals that one node has in a counter, among all records and hints, and the writes
-    /// that its full disk has rejected.
+    /// Returns the most subtotals that one node has in a counter, among all records and hints.
     fn most_subtotals(&self, counter: usize) -> usize {
         let Some((key, _)) = self.counter_key(counter) else {
             return 0;
@@ -507,10 +489,6 @@ impl World {
                     epochs.entry(actor.uuid).or_default().insert(actor.epoch);
                 }
             }
-        }
-        let unstored = self.counters.unstored_subtotals.get(&key).into_iter();
-        for actor in unstored.flat_map(BTreeMap::values).flatten() {
-            epochs.entry(actor.uuid).or_default().insert(actor.epoch);
         }
         epochs.values().map(BTreeSet::len).max().unwrap_or(0)
     }

@@ -171,7 +171,7 @@ impl CounterRead<'_> {
 }
 
 /// Checks that `counter_full` is returned only if a node has reached its subtotal limit. `stored` is the
-/// highest subtotal count of any node, which may not include its newest subtotal yet.
+/// highest subtotal count of any node on disk, which may not include its newest subtotal yet.
 pub(crate) fn check_counter_full(stored: usize, subtotals_max: usize, at: u64) -> CheckResult {
     if exempt_if(subtotals_max <= stored + 1, GUARANTEE, "a node has its maximum of subtotals") {
         return Ok(());

@@ -77,8 +77,7 @@ impl World {
     pub(crate) fn check_event(&mut self, node: usize, event: &NodeEvent) -> bool {
         self.record_event(node, event);
         match event {
-            NodeEvent::DotAllocated { key, dot, op, .. } if key.bucket != self.layout.bucket => {
-                self.record_subtotal(node, key, dot.actor);
+            NodeEvent::DotAllocated { key, op, .. } if key.bucket != self.layout.bucket => {
                 let covered_since = self.watermark_covers_writes_since();
                 self.counters.record_applied(op.id, self.now, covered_since);
                 self.counters.members.record_applied(key, op.id);

@@ -104,6 +104,11 @@ pub enum Write {
 }
 
 impl Write {
+    /// A write that changes nothing, but which the store rejects whenever it has no space for a new record.
+    pub const fn disk_probe() -> Self {
+        Self::Delete { table: Table::Meta, key: Bytes::from_static(b"disk-probe") }
+    }
+
     /// Returns a put into the `Meta` table, which holds the node's own state.
     pub const fn put_meta(key: &'static [u8], value: Bytes) -> Self {
         Self::Put { table: Table::Meta, key: Bytes::from_static(key), value }

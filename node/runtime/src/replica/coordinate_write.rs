@@ -96,11 +96,22 @@ struct NewVersion {
 impl Replica {
     pub(super) fn run_client_write_job(
         &mut self,
+        io_ids: &mut u64,
         entry: &mut ActiveKey,
         location: &Location,
         caller: JobRequester,
         intent: Box<ClientWriteJob>,
     ) -> AwaitedStoreWrite {
+        // Each write that the disk rejects retires this node's actors, but still reaches other replicas.
+        // A counter would gain a subtotal every time, until it is full. Even a retry that was already
+        // applied can add one, when its base is merged.
+        if self.is_disk_full
+            && matches!(intent.effect, WriteEffect::Increment(_) | WriteEffect::DeleteCounter)
+        {
+            self.probe_full_disk(io_ids);
+            self.reject_job_over_limit(caller, location.clone(), Limit::DiskFull);
+            return AwaitedStoreWrite::No;
+        }
         match self.try_apply_client_write(entry, location, intent) {
             Ok((result, waits)) => {
                 self.job_results.push_back((caller, location.clone(), result));

@@ -518,7 +518,7 @@ impl ActiveKey {
     }
 }
 
-/// What a write of the store is for: records, or reserving more actor epochs on disk.
+/// What a write of the store is for: records, reserving more actor epochs, or testing a full disk.
 #[derive(Debug)]
 pub(crate) enum StoreWritePurpose {
     Records {
@@ -530,6 +530,7 @@ pub(crate) enum StoreWritePurpose {
         uuid: NodeUuid,
         end: u64,
     },
+    DiskProbe,
 }
 
 /// What consecutive jobs on one key need from the single store write that saves their changes.

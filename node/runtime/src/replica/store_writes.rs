@@ -6,7 +6,7 @@
 use std::collections::hash_map::Entry;
 
 use bytes::Bytes;
-use quorate_model::storage::{BucketId, IoId, RecordKey, Write, record_chunks};
+use quorate_model::storage::{BucketId, Command, IoId, RecordKey, Write, record_chunks};
 use quorate_wire::Limit;
 use smallvec::SmallVec;
 
@@ -15,7 +15,7 @@ use super::{
     io_batch_state::WriteKind,
     key_job::{
         ActiveKey, CompletedRecordWrite, JobResult, PendingRecordWrite, StoreWritePurpose,
-        WaitingCallers, WriteInFlight,
+        WaitingCallers, WriteInFlight, next_io_id,
     },
     local_record::LocalRecord,
     record_location::Location,
@@ -88,7 +88,7 @@ impl Replica {
     ) -> impl Iterator<Item = PendingRecordWrite<'_>> {
         let records = match self.pending_writes.get(&io_id) {
             Some(StoreWritePurpose::Records { records, .. }) => &records[..],
-            Some(StoreWritePurpose::EpochLease { .. }) | None => &[],
+            Some(StoreWritePurpose::EpochLease { .. } | StoreWritePurpose::DiskProbe) | None => &[],
         };
         records
             .chunk_by(|(left, _), (right, _)| {
@@ -144,6 +144,10 @@ impl Replica {
     /// Handles a write of the replica that the store has completed.
     pub fn on_store_write_completed(&mut self, io_ids: &mut u64, io_id: IoId, durable: bool) {
         let records = match self.untrack_finished_write(io_id) {
+            StoreWritePurpose::DiskProbe => {
+                self.is_disk_full = false;
+                return;
+            }
             StoreWritePurpose::EpochLease { uuid, end } => {
                 return self.on_actor_epochs_reserved(uuid, end);
             }
@@ -153,6 +157,8 @@ impl Replica {
         for (location, _) in records {
             let (mut entry, write) = self.take_key_and_oldest_write(&location, io_id);
             let new = write.state;
+            // A full disk may still accept deletions.
+            self.is_disk_full &= !matches!(new, LocalRecord::Present(_));
             self.hints.update_after_store_write(&location, &new);
             let old = entry.durable_state();
             (entry.durable, entry.unread, entry.is_reading) = (new.clone(), None, false);
@@ -172,9 +178,14 @@ impl Replica {
     /// replicas. So every key must continue under a new actor id, or that dot could be allocated twice.
     pub fn on_disk_full(&mut self, io_ids: &mut u64, io_id: IoId) {
         self.dot_allocator.retire_actors();
-        let StoreWritePurpose::Records { records, .. } = self.untrack_finished_write(io_id) else {
-            self.is_extending_lease = false;
-            return;
+        self.is_disk_full = true;
+        let records = match self.untrack_finished_write(io_id) {
+            StoreWritePurpose::DiskProbe => return,
+            StoreWritePurpose::EpochLease { .. } => {
+                self.is_extending_lease = false;
+                return;
+            }
+            StoreWritePurpose::Records { records, .. } => records,
         };
         for (location, _) in records {
             let (mut entry, rejected) = self.take_key_and_oldest_write(&location, io_id);
@@ -191,6 +202,16 @@ impl Replica {
                 self.reject_job_over_limit(caller, location.clone(), Limit::DiskFull);
             }
             self.resume_queued_jobs(io_ids, location, entry);
+        }
+    }
+
+    /// Finds out whether a full disk has space again. A record that is being written shows that too, so this
+    /// adds a write only if none is in flight.
+    pub(super) fn probe_full_disk(&mut self, io_ids: &mut u64) {
+        if self.pending_writes.is_empty() {
+            let io_id = next_io_id(io_ids);
+            self.commands.push_back(Command::Write { io_id, writes: vec![Write::disk_probe()] });
+            self.pending_writes.insert(io_id, StoreWritePurpose::DiskProbe);
         }
     }
 

@@ -179,8 +179,9 @@ impl Writer {
         let mut puts = puts.peekable();
         let reserve = self.options.disk_reserve_bytes;
         let bytes = writes.iter().map(Write::size_bytes).sum::<usize>() as u64;
+        let is_probe = writes.contains(&Write::disk_probe());
         if reserve == 0
-            || puts.peek().is_none()
+            || (puts.peek().is_none() && !is_probe)
             || self.written_bytes + bytes < self.next_space_check
         {
             return Ok(());
@@ -214,7 +215,7 @@ impl Writer {
             Some(added <= freed)
         };
         let may_grow = left >= reserve.max(reserve / 2 + self.reader.adapter.compaction_headroom());
-        if may_grow || (left >= reserve / 2 && replaces() == Some(true)) {
+        if may_grow || (left >= reserve / 2 && !is_probe && replaces() == Some(true)) {
             Ok(())
         } else {
             Err(WriteError::Error(CommitError::Full))
@@ -332,6 +333,18 @@ fn is_merkle_validity_marker(write: &Write) -> bool {
 mod tests {
     use super::*;
     use crate::{DiskEngine, Engine as _};
+
+    #[test]
+    fn probe_fails_within_reserve_although_other_deletions_succeed() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = DiskOptions { disk_reserve_bytes: u64::MAX / 2, ..DiskOptions::default() };
+        let (mut engine, _) = DiskEngine::open(dir.path(), options).unwrap();
+        let deletion = Write::Delete { table: Table::Hints, key: "key".into() };
+        assert_eq!(engine.commit(&[deletion], SyncMode::Later), Ok(()));
+        assert_eq!(engine.commit(&[Write::disk_probe()], SyncMode::Later), Err(CommitError::Full));
+        engine.writer.lock().options.disk_reserve_bytes = 1;
+        assert_eq!(engine.commit(&[Write::disk_probe()], SyncMode::Later), Ok(()));
+    }
 
     #[test]
     fn suddenly_full_disk_is_noticed_after_a_flush_or_a_few_commits() {
