@@ -13,7 +13,7 @@ use quorate_sim::{
         admin::{NodeChange, commit},
     },
 };
-use quorate_wire::{BucketChange, ErrorCode, IndexInfo, RingRequest, StagedChange};
+use quorate_wire::{BucketChange, Condition, ErrorCode, IndexInfo, RingRequest, StagedChange};
 
 const KEYS: u32 = 6;
 
@@ -432,6 +432,28 @@ fn leaving_node_deletes_record_corrupted_after_transfer() {
     assert!(cluster.world.flip_bit(leaver, 0));
     cluster.wait_until_settled();
     cluster.wait(10_000);
+    assert_eq!(cluster.world.stored_record(leaver, 0), None);
+    cluster.finish();
+}
+
+/// The cleanup cannot find a record that the disk has lost, but its cached copy and its due-work row remain.
+#[test]
+fn departed_node_does_not_store_lost_record_when_it_expires() {
+    const TTL_MS: u64 = 120_000;
+    let mut options = Options::fault_free(34);
+    options.workload.keys = KEYS as usize;
+    options.workload.expiring = 1;
+    let mut cluster = TestCluster::with_options(options);
+    let leaver = cluster.owner(0, 0);
+    let op = cluster.prepare_write(0, false, None, Condition::None);
+    cluster.world.history.ops[op.index()].ttl_ms = TTL_MS;
+    // As the coordinator, the leaver caches the record.
+    assert_eq!(cluster.send(leaver, op).ops(), [op]);
+    cluster.wait(1_000);
+    leave_until_switched(&mut cluster, leaver);
+    assert!(cluster.world.lose_record(leaver, 0));
+    cluster.wait_until_settled();
+    cluster.wait(TTL_MS + 10_000);
     assert_eq!(cluster.world.stored_record(leaver, 0), None);
     cluster.finish();
 }

@@ -6,7 +6,7 @@
 //! record. Workers read the rows that are due and then check the record itself, so stale rows are harmless. A
 //! row is deleted by the write that does its work, so a restart loses nothing.
 //!
-//! Each replica independently replaces an expired value with a tombstone that has the same dot. No
+//! Each owner independently replaces an expired value with a tombstone that has the same dot. No
 //! coordination is needed: a lagging replica holds the same version, so repair cannot reintroduce the
 //! value as a new write. Only strong keys require a Paxos round. The other kinds of cleanup are passed
 //! to [`gc`].

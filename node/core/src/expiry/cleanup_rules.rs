@@ -66,7 +66,8 @@ pub(super) fn first_second_not_yet_due(cx: &Cx<'_>, kind: ScheduledTaskKind) -> 
     past_ms.map_or(0, |past_ms| past_ms / 1_000 + 1)
 }
 
-/// True if this node acts on a row that is due. Otherwise another owner's work will delete the row.
+/// True if this node acts on a row that is due. Otherwise another owner's work, or the handoff of the
+/// record, will delete the row.
 pub(super) fn is_responsible_for_cleanup(
     cluster: &Cluster,
     kind: ScheduledTaskKind,
@@ -77,7 +78,10 @@ pub(super) fn is_responsible_for_cleanup(
         ScheduledTaskKind::Expiry if is_strong_key(cluster, key) => {
             cluster.owners(key).into_iter().find(is_up) == Some(cluster.me)
         }
-        ScheduledTaskKind::Expiry => !cluster.catalogue.is_dropped(key.bucket),
+        // A former owner only hands the record off. A write could store it behind the scan of that cleanup.
+        ScheduledTaskKind::Expiry => {
+            cluster.is_owned_here(key) && !cluster.catalogue.is_dropped(key.bucket)
+        }
         ScheduledTaskKind::Compaction | ScheduledTaskKind::Tombstone => {
             cluster.owners(key).first() == Some(&cluster.me)
         }
