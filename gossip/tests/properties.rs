@@ -189,3 +189,26 @@ fn membership_table_sync_recovers_lost_updates() {
         assert_eq!(incarnation(&a), incarnation(&b), "{node}");
     }
 }
+
+#[test]
+fn membership_table_sync_spreads_down_state_of_member_that_was_never_heard_from() {
+    let (mut a, mut b) = (detector(1, 3), detector(2, 3));
+    let mut now = Instant::START + Duration::from_mins(1);
+    let dead = member_update(3, 0, MemberState::Down);
+    let from_b =
+        |kind, updates| Message { kind, me: member_update(2, 1, MemberState::Up), updates };
+    a.handle_message(now, NodeId::new(2), from_b(MessageKind::Ack(0), vec![dead]));
+
+    while deliver_sync_messages(now, &mut a, &mut b).is_none() {
+        now = now + Duration::from_millis(10);
+        a.handle_message(now, NodeId::new(2), from_b(MessageKind::Ping(0), Vec::new()));
+        a.handle_timeout(now);
+    }
+    assert_eq!(b.member_state(dead.node), Some(MemberState::Down), "in a push");
+
+    let mut b = detector(2, 3);
+    let push = MessageKind::Push { first: NodeId::new(1), last: dead.node };
+    a.handle_message(now, NodeId::new(2), from_b(push, Vec::new()));
+    deliver_sync_messages(now, &mut a, &mut b);
+    assert_eq!(b.member_state(dead.node), Some(MemberState::Down), "in the response to a push");
+}

@@ -145,8 +145,7 @@ impl Gossip {
         self.sync_cursor = next;
         self.is_sync_acked = false;
         let range = self.members.range(first..=last);
-        let initialised = range.filter(|(_, row)| row.update.incarnation != 0);
-        let updates = initialised.map(|(_, row)| row.update).collect();
+        let updates = range.map(|(_, row)| row.update).filter(is_observed).collect();
         self.send_with_updates(to, MessageKind::Push { first, last }, updates);
     }
 
@@ -174,7 +173,7 @@ impl Gossip {
             let rows = self.members.range(first..=last).map(|(_, row)| row.update);
             let newer = rows.filter(|row| match theirs.get(&row.node) {
                 Some(theirs) => row.supersedes(theirs),
-                None => row.incarnation != 0 && row.node != from,
+                None => is_observed(row) && row.node != from,
             });
             newer_updates.extend(newer.take(SYNC_UPDATES_MAX));
         }
@@ -188,6 +187,11 @@ impl Gossip {
             self.next_sync = now + self.health.scale_timeout(self.config.sync_interval);
         }
     }
+}
+
+/// False for the row with which a member starts. A member that was never heard from can still be found down.
+fn is_observed(row: &MemberUpdate) -> bool {
+    row.incarnation != 0 || row.state != MemberState::Up
 }
 
 #[cfg(test)]
