@@ -43,7 +43,7 @@ struct CorruptRecord {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CorruptionLog {
     records: BTreeMap<RecordKey, CorruptRecord>,
-    /// The ranges of lost blocks, each with the time of its repair.
+    /// The ranges of lost blocks, including inherited ones, each with the time of its repair.
     gaps: Vec<(LostTokenRange, u64)>,
     pub(super) lost_records: Vec<LostRecord>,
     /// The key and the version vector of each destroyed hint.
@@ -83,6 +83,16 @@ impl CorruptionLog {
             || self.affects_directory(since)
             || self.affects_record(since, |key| key.token == token)
     }
+
+    /// Returns whether a gap that is not repaired yet contains all of `part`.
+    fn has_unrepaired_gap_around(&self, part: LostTokenRange) -> bool {
+        self.gaps.iter().any(|(gap, repaired_at)| {
+            *repaired_at == NOT_REPAIRED
+                && gap.first <= part.first
+                && part.last <= gap.last
+                && gap.bucket.is_none_or(|id| part.bucket == Some(id))
+        })
+    }
 }
 
 impl World {
@@ -106,27 +116,38 @@ impl World {
         }
     }
 
-    /// Returns whether a node has an open gap in an expendable bucket, within a block that a fault has
-    /// destroyed on any node. Such a gap moves with its range, and makes absent keys hash as corrupt.
-    fn has_uncovered_gap(&self, node: usize) -> bool {
-        self.processes[node].disk.gaps().into_iter().any(|gap| {
-            let mut lost = self.corruptions.iter().flat_map(|corruption| &corruption.gaps);
-            lost.any(|(block, _)| overlap(gap, *block))
-                && gap
-                    .bucket
-                    .is_some_and(|id| ReplicaLocator::new(self.rings.newest()).is_expendable(id))
-        })
+    /// Returns the parts of a node's open gaps in expendable buckets that lie within a block that a fault has
+    /// destroyed on any node. Such a gap moves with its range, and makes absent keys unreadable.
+    fn uncovered_gaps(&self, node: usize) -> BTreeSet<LostTokenRange> {
+        let mut parts = BTreeSet::new();
+        for gap in self.processes[node].disk.gaps() {
+            let lost = self.corruptions.iter().flat_map(|corruption| &corruption.gaps);
+            for (block, _) in lost.filter(|(block, _)| overlap(gap, *block)) {
+                let (first, last) = (gap.first.max(block.first), gap.last.min(block.last));
+                parts.insert(LostTokenRange { first, last, ..gap });
+            }
+        }
+        if !parts.is_empty() {
+            let replicas = ReplicaLocator::new(self.rings.newest());
+            parts.retain(|part| part.bucket.is_some_and(|id| replicas.is_expendable(id)));
+        }
+        parts
     }
 
-    /// Marks a node's Merkle trees as stale if it has inherited a gap, through a ring change or from a
-    /// backup. The rescans of the leaves that are written in a gap can outlast the node's rebuild.
+    /// Records the gaps that a node has inherited from other replicas, as if it had lost the blocks itself.
+    ///
+    /// These gaps, and those from a backup, also make the node's Merkle trees stale. The rescans of the leaves
+    /// that are written in a gap can outlast the node's rebuild.
     pub(crate) fn record_inherited_gaps(&mut self, node: usize) {
-        let corruption = &self.corruptions[node];
-        let has_restored_gap = || {
-            corruption.affects_directory(self.now) && !self.processes[node].disk.gaps().is_empty()
-        };
-        if !corruption.has_stale_tree && (has_restored_gap() || self.has_uncovered_gap(node)) {
-            self.corruptions[node].has_stale_tree = true;
+        let uncovered = self.uncovered_gaps(node);
+        let corruption = &mut self.corruptions[node];
+        let has_restored_gap =
+            corruption.affects_directory(self.now) && !self.processes[node].disk.gaps().is_empty();
+        corruption.has_stale_tree |= has_restored_gap || !uncovered.is_empty();
+        for gap in uncovered {
+            if !corruption.has_unrepaired_gap_around(gap) {
+                corruption.gaps.push((gap, NOT_REPAIRED));
+            }
         }
     }
 
@@ -328,8 +349,66 @@ impl World {
 
 #[cfg(test)]
 mod tests {
-    use super::LostTokenRange;
-    use crate::{Options, test_cluster::TestCluster};
+    use bytes::Bytes;
+    use quorate_wire::{BucketChange, BucketOptions, Mode, Request, Response, WriteRequest};
+
+    use super::{LostTokenRange, ReplicaLocator};
+    use crate::{
+        Options,
+        oracle::fencing_tokens::BUCKETS,
+        test_cluster::{
+            TestCluster,
+            admin::{NodeChange, commit},
+        },
+    };
+
+    /// A strict last-write-wins write goes without its preliminary read if all replicas have lost the key.
+    #[test]
+    fn inherited_gap_exempts_write_that_replaces_lost_key() {
+        const TIMEOUT_MS: u32 = 2_000;
+        let put = |cluster: &mut TestCluster, node: usize, op_id: u128| {
+            let request = Request::Put(WriteRequest {
+                bucket: BUCKETS[0].to_owned(),
+                key: "k".into(),
+                value: Some("v".into()),
+                op_id: Bytes::copy_from_slice(&op_id.to_be_bytes()),
+                timeout_ms: TIMEOUT_MS,
+                ..WriteRequest::default()
+            });
+            let response = cluster.request(node, request, TIMEOUT_MS);
+            assert!(matches!(response, Some(Response::Written(_))), "{response:?}");
+            cluster.wait(1_000);
+        };
+        let mut cluster = TestCluster::new(86);
+        let options = BucketOptions {
+            mode: Some(Mode::Lww),
+            n: Some(3),
+            sloppy: Some(false),
+            ..BucketOptions::default()
+        };
+        let serial = cluster.start_bucket(0, BucketChange::Create(options).for_bucket(BUCKETS[0]));
+        cluster.await_bucket(serial).unwrap();
+        cluster.wait(1_000);
+        put(&mut cluster, 0, 1);
+
+        let key = (0..5).find_map(|node| cluster.world.record_keys_on(node).pop()).unwrap();
+        let old = ReplicaLocator::new(&cluster.config()).serving(&cluster.world, &key);
+        let gap = LostTokenRange { first: key.token, last: key.token, bucket: Some(key.bucket) };
+        for node in &old {
+            cluster.world.lose_range(*node, gap);
+        }
+        let digest = cluster.stage(old[1], &[(NodeChange::Leave, old[0])]);
+        cluster.ring_request(old[1], commit(&digest)).unwrap();
+        cluster.wait_until_settled();
+        cluster.wait(8_000);
+
+        let new = ReplicaLocator::new(&cluster.config()).serving(&cluster.world, &key);
+        let heir = new.into_iter().find(|node| !old.contains(node)).unwrap();
+        let (log, now) = (&cluster.world.corruptions[heir], cluster.world.now);
+        assert!(log.affects_token(Some(key.bucket), key.token, now));
+        assert!(!log.affects_token(Some(key.bucket), key.token ^ 1, now), "only the lost range");
+        put(&mut cluster, heir, 2);
+    }
 
     #[test]
     fn gap_in_restored_backup_exempts_tree_until_it_is_rescanned() {

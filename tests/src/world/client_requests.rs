@@ -106,7 +106,12 @@ impl World {
 
     /// Sends an operator's request to some node.
     pub fn send_admin(&mut self, request: Request) {
-        let target = self.operator.pick_node();
+        let mut target = self.operator.pick_node();
+        // A removal takes three successful requests in a row, which may not happen in time if any of them can
+        // go to the dead node.
+        while self.node_loss.dead.contains(&target) && self.are_faults_paused_for_removal() {
+            target = (target + 1) % self.processes.len();
+        }
         self.send_admin_to(target, request);
     }
 
