@@ -181,6 +181,16 @@ impl TargetStore {
             Self::Etcd(_) => "etcd",
         }
     }
+
+    /// Returns the name and the addresses, which tell two stores of one kind apart.
+    pub(crate) fn name_with_addresses(&self) -> String {
+        match self {
+            Self::Quorate => self.name().to_owned(),
+            Self::Http(servers) | Self::Redis { servers, .. } | Self::Etcd(servers) => {
+                format!("{} at {}", self.name(), servers.addresses.join(","))
+            }
+        }
+    }
 }
 
 impl FromStr for TargetStore {

@@ -18,8 +18,18 @@ pub(crate) fn report_page(results: &Value) -> String {
     let title = format!("{} · workload {}", text(&results["target"]), text(&results["workload"]));
     let (before, rest) = TEMPLATE.split_once("{{summary}}").unwrap_or((TEMPLATE, ""));
     let (middle, after) = rest.split_once("{{data}}").unwrap_or((rest, ""));
-    let before = before.replace("{{title}}", &escape(&title));
+    let (head, rest) = before.split_once("{{warnings}}").unwrap_or((before, ""));
+    let before = [&head.replace("{{title}}", &escape(&title)), &*warnings(results), rest].concat();
     [&before, &*summary(results), middle, &*data, after].concat()
+}
+
+/// Returns the run's warnings, which include the failures of other stores.
+fn warnings(results: &Value) -> String {
+    let mut html = String::new();
+    for warning in results["warnings"].as_array().into_iter().flatten() {
+        let _ = write!(html, "<p class=warning><b>Warning: </b>{}.</p>", escape(&text(warning)));
+    }
+    html
 }
 
 /// Removes what only `merge` needs. It would make the page several times as large.
@@ -68,6 +78,8 @@ fn summary(results: &Value) -> String {
         let counts = ["lost", "stale", "duplicated", "resurrected"];
         let counts = counts.map(|name| format!("{} {name}", number(&results[name], units::count)));
         counts.join(", ")
+    } else if results["lost"].as_u64().is_some_and(|lost| lost > 0) {
+        format!("only partly checked: {} lost", number(&results["lost"], units::count))
     } else {
         "not verified".to_owned()
     };
@@ -99,6 +111,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn losses_are_readable_without_scripts() {
+        let results = json!({ "verified": false, "lost": 67, "warnings": ["a <store> failed"] });
+        let page = report_page(&results);
+        let (readable, _) = page.split_once("<script").unwrap();
+        assert!(readable.contains("67 lost") && readable.contains("a &lt;store&gt; failed"));
+    }
 
     #[test]
     fn html_report_is_self_contained_and_escaped() {

@@ -82,13 +82,14 @@ async fn run(options: RunOptions) -> Result<bool, ErrorBody> {
     }?;
     for target in &options.also {
         let other = RunOptions { target: target.clone(), fault: None, ..options.clone() };
+        let name = target.name_with_addresses();
         tokio::select! {
             biased;
             () = &mut interrupted => {
-                report.add_other_store(target.name(), Err(internal_error("interrupted")));
+                report.add_other_store(&name, Err(internal_error("interrupted")));
                 break;
             }
-            results = Box::pin(runner::run(&other)) => report.add_other_store(target.name(), results),
+            results = Box::pin(runner::run(&other)) => report.add_other_store(&name, results),
         }
     }
     report.publish(&options.outputs).map_err(internal_error)?;

@@ -40,8 +40,9 @@ pub(crate) enum BenchCommand {
     /// Run one workload.
     ///
     /// Exits with status 1 if a value is lost, duplicated or resurrected, the run cannot be verified,
-    /// all gets or all puts fail, a fault fails, no rate meets --max-p99, a file cannot be written, or an
-    /// internal error occurs. A request that the store rejects as invalid ends the run with status 2.
+    /// all gets or all puts fail, a fault fails, no rate meets --max-p99, a file cannot be written, an
+    /// internal error occurs, or the run is interrupted. A request that the store rejects as invalid ends the
+    /// run with status 2, and a store that does not respond at the start with status 4.
     #[command(after_help = RUN_EXAMPLES)]
     Run(Box<RunOptions>),
     /// Merge simultaneous runs on several machines into one report.

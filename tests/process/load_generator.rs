@@ -85,7 +85,7 @@ fn bench_measures_http_and_redis_without_leaking_token() {
         dev.bench(&["run", "--workload=put", "--records=64", "--duration=1s", "--json=-", &also]);
     let stats: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert!(!output.status.success() && stats["ops"].is_u64(), "{output:?}");
-    assert!(stats["failures"].to_string().contains("redis was not measured"), "{stats}");
+    assert!(stats["failures"].to_string().contains("was not measured"), "{stats}");
 }
 
 #[test]
@@ -97,7 +97,8 @@ fn results_are_kept_if_another_store_hangs_or_its_run_is_interrupted() {
         let mut bench = dev.program(Path::new("nohup"));
         bench.arg(quorate_bench());
         bench.args(words("run --workload put --clients 2 --records 2 --duration 1s --json -"));
-        bench.arg(format!("--also=redis://{}", silent.local_addr().unwrap()));
+        let address = silent.local_addr().unwrap();
+        bench.arg(format!("--also=redis://{address}"));
         let mut child = bench.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         silent.set_nonblocking(true).unwrap();
         let _connection = wait_until("the second run begins", || {
@@ -108,7 +109,7 @@ fn results_are_kept_if_another_store_hangs_or_its_run_is_interrupted() {
         let output = child.wait_with_output().unwrap();
         let stats: Value = serde_json::from_slice(&output.stdout).unwrap();
         assert!(output.status.code() == Some(1) && stats["ops"].is_u64(), "{output:?}");
-        let failure = format!("redis was not measured: {reason}");
+        let failure = format!("redis at {address} was not measured: {reason}");
         assert!(stats["failures"].to_string().contains(&failure), "{stats}");
     }
 }
