@@ -96,6 +96,7 @@ pub use self::{
 
 /// The keys that have jobs in progress, the cache of records, and the index of hints.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Replica {
     identity: Identity,
     dot_allocator: DotAllocator,

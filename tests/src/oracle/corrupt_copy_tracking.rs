@@ -121,8 +121,8 @@ impl World {
     fn uncovered_gaps(&self, node: usize) -> BTreeSet<LostTokenRange> {
         let mut parts = BTreeSet::new();
         for gap in self.processes[node].disk.gaps() {
-            let lost = self.corruptions.iter().flat_map(|corruption| &corruption.gaps);
-            for (block, _) in lost.filter(|(block, _)| overlap(gap, *block)) {
+            let blocks = self.corruptions.iter().flat_map(|corruption| &corruption.gaps);
+            for (block, _) in blocks.filter(|(block, _)| overlap(gap, *block)) {
                 let (first, last) = (gap.first.max(block.first), gap.last.min(block.last));
                 parts.insert(LostTokenRange { first, last, ..gap });
             }
