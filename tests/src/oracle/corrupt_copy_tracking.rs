@@ -136,8 +136,8 @@ impl World {
 
     /// Records the gaps that a node has inherited from other replicas, as if it had lost the blocks itself.
     ///
-    /// These gaps, and those from a backup, also make the node's Merkle trees stale. The rescans of the leaves
-    /// that are written in a gap can outlast the node's rebuild.
+    /// These gaps, and those from a backup, also make the node's Merkle trees stale. The rescans of the
+    /// leaves that are written in a gap can outlast the node's rebuild.
     pub(crate) fn record_inherited_gaps(&mut self, node: usize) {
         let uncovered = self.uncovered_gaps(node);
         let corruption = &mut self.corruptions[node];

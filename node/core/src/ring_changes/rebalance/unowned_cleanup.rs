@@ -161,8 +161,8 @@ impl UnownedCleanupPass {
         );
         let cluster = cx.cluster;
         cx.replica.forget_unowned_corruption(|key| cluster.is_owned_here(key));
-        // The scan cannot find a record that the disk has lost silently, but the cache may still hold it. That
-        // copy would bring back a purged value if this node became an owner again.
+        // The scan cannot find a record that the disk has lost silently, but the cache may still hold it.
+        // That copy would bring back a purged value if this node became an owner again.
         cx.replica.clear_cache();
         persist_cleanup_done(cx);
         true
