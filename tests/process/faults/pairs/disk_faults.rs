@@ -27,7 +27,7 @@ impl Fault {
 }
 
 const LARGE_TMPFS_OPTIONS: &str = "size=4g,nr_inodes=100000";
-/// The minimum size of a table file to corrupt. Smaller files hold only the node's metadata.
+/// The minimum size of a table file to corrupt. Smaller files may hold only the node's metadata.
 const TABLE_BYTES_MIN: u64 = 30_000;
 
 pub(super) struct FaultyDisk<'a> {
@@ -76,7 +76,9 @@ impl<'a> FaultyDisk<'a> {
     pub(super) fn inject(&mut self, hits_newest: bool) {
         let table = || {
             let mut all = sstables(self.dev, self.number);
-            all.retain(|(bytes, _)| *bytes >= TABLE_BYTES_MIN);
+            // With more nodes than replicas, a node may own none of the keys with large values.
+            let bytes_min = TABLE_BYTES_MIN.min(all.last().expect("a table file").0);
+            all.retain(|(bytes, _)| *bytes >= bytes_min);
             all.sort_by_key(|(_, path)| path.metadata().unwrap().modified().unwrap());
             all.remove(if hits_newest { all.len() - 1 } else { 0 }).1
         };
