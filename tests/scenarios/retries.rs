@@ -422,6 +422,30 @@ fn counter_keeps_no_ids_of_writers_that_moved_to_other_keys_during_outage() {
 }
 
 #[test]
+fn retry_is_not_reapplied_if_its_failed_read_saw_first_attempt() {
+    let mut key = RetryFixture::new(Mode::Lww, 0);
+    key.cluster.wait(1_000);
+    key.cluster.world.isolate(4);
+    // An id without a date gives each attempt a new timestamp.
+    let first = WriteRequest { retry: true, ..key.write(1, 7) };
+    key.send(0, &first).unwrap();
+    key.write_many(1);
+    key.cluster.wait(50);
+    let (replaced, _) = key.record(1);
+
+    // Node 4 has neither write, and only one of the other replicas responds to its read.
+    for node in [0, 2, 3] {
+        key.cluster.world.crash(node, None);
+    }
+    key.cluster.world.network.heal();
+    // With a longer timeout, anti-entropy would bring the record before the read fails.
+    let retry = WriteRequest { w: Some(1), resent: true, timeout_ms: 300, ..first };
+    key.send(4, &retry).unwrap();
+    key.cluster.wait(50);
+    assert_eq!(key.record(4).0.version_vector(), replaced.version_vector());
+}
+
+#[test]
 fn stranded_first_attempt_does_not_return_as_sibling() {
     let mut cluster = TestCluster::new(1);
     let (stranded, healthy) = (cluster.owner(0, 0), cluster.owner(0, 1));

@@ -39,7 +39,9 @@ impl ReadCoordinator {
                 cx.release_memory(*reserved_bytes);
                 let outcome = match result {
                     Ok(version_set) => ReadOutcome::Quorum(version_set.clone(), self.gc_epoch),
-                    Err(error) => ReadOutcome::Failed(error),
+                    Err(error) => {
+                        ReadOutcome::Failed(error, Some((self.partial_result(), self.gc_epoch)))
+                    }
                 };
                 cx.out.notify_operation(*parent, LocalWorkResult::Read(outcome));
             }

@@ -110,11 +110,7 @@ impl GatherPhase {
 /// Merges all responses: superseded versions disappear, and concurrent ones remain as siblings. Returns
 /// `None` if the read must first fetch values that a digest has omitted.
 fn merge_responses(cx: &mut Cx<'_>, read: &mut ReadCoordinator) -> Option<VersionSet> {
-    let mut merged = VersionSet::new();
-    for stored in read.full_records() {
-        merged.merge(&stored.record.version_set);
-    }
-    read.merge_digests(cx, merged)
+    read.merge_digests(cx, read.merge_full_records())
 }
 
 /// Returns true if R responses count. If the pending requests cannot supply the rest, asks one more node.

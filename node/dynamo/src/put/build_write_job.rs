@@ -24,9 +24,9 @@ impl EventualWrite {
         !self.sloppy && info.r.saturating_add(self.w) > info.n
     }
 
-    /// Builds the local replica's job for this write. `base` is the result of the preceding quorum read, if
-    /// any, and `gc_epoch` is the GC epoch when that read began. Fails if the write needs the cluster time or
-    /// a timestamp, and none is available.
+    /// Builds the local replica's job for this write. `base` is the result of the preceding read, which met
+    /// its quorum or found this write, and `gc_epoch` is the GC epoch when that read began. Fails if the
+    /// write needs the cluster time or a timestamp, and none is available.
     pub fn build_client_write_job(
         &self,
         cx: &mut Cx<'_>,
@@ -59,8 +59,9 @@ impl EventualWrite {
         };
         // If an overlapping quorum read found no earlier attempt, none was acknowledged in this site, so the
         // write may be ordered after everything that was read.
-        let is_as_new =
-            base.is_some() && self.pre_reads_like_get() && self.read_quorum_sees_prior_attempts();
+        let is_as_new = base.as_ref().is_some_and(|base| base.find_applied_op(self.op).is_none())
+            && self.pre_reads_like_get()
+            && self.read_quorum_sees_prior_attempts();
         let version = ClientPutOrDelete {
             op: self.op,
             request_hash: self.request_hash,

@@ -3,8 +3,9 @@
 //! The read is required if the write's effect depends on the current value, as with a precondition.
 //!
 //! A retry reads to find out whether another coordinator has already applied it. If that read fails, the
-//! retry proceeds anyway, so that retries are as available as new writes. The operation may then be applied
-//! twice, but both versions have the same operation id, and merging reduces them to one.
+//! retry proceeds anyway, so that retries are as available as new writes. Unless one of the records that did
+//! arrive contains the operation, it may then be applied twice, but both versions have the same operation id,
+//! and merging reduces them to one.
 
 #[cfg(test)]
 mod tests;

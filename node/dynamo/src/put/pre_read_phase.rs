@@ -72,6 +72,7 @@ impl WritePreparation {
                      reachable";
                 let failed = ReadOutcome::Failed(
                     ErrorBody::new(ErrorCode::Unavailable, message).not_applied(),
+                    None,
                 );
                 cx.out.notify_operation(coordinator.handle, LocalWorkResult::Read(failed));
             }
@@ -94,13 +95,19 @@ impl WritePreparation {
             ReadOutcome::Quorum(found, gc_epoch) => {
                 NextWriteStep::Apply(PreReadResult(Some(found), gc_epoch))
             }
-            ReadOutcome::Failed(error) => {
+            ReadOutcome::Failed(error, seen) => {
                 let write = &coordinator.write;
                 let is_optional =
                     matches!(plan_pre_read(coordinator), PreReadRequirement::BestEffort(_))
                         || may_overwrite_lost_key(cx, write);
                 if !is_optional || error.code != ErrorCode::Unavailable {
                     return NextWriteStep::Fail(error);
+                }
+                // Only a quorum can show that the write is new, but one record shows that it is not.
+                if let Some((seen, gc_epoch)) = seen
+                    && seen.find_applied_op(write.op).is_some()
+                {
+                    return NextWriteStep::Apply(PreReadResult(Some(seen), gc_epoch));
                 }
                 let gc_epoch = cx.replica.gc_epoch(write.record_key.token);
                 NextWriteStep::Apply(PreReadResult(None, gc_epoch))

@@ -22,8 +22,9 @@ use crate::{
 pub enum ReadOutcome {
     /// A quorum responded. Contains the merged versions, and the GC epoch under which they were read.
     Quorum(VersionSet, GcEpoch),
-    /// The read has failed, with this error for the client.
-    Failed(ErrorBody),
+    /// The read has failed, with this error for the client. If it had begun, it also has the merge of the
+    /// records that did arrive, and their GC epoch.
+    Failed(ErrorBody, Option<(VersionSet, GcEpoch)>),
 }
 
 /// A result of local work, addressed to one operation.

@@ -193,7 +193,8 @@ pub struct ClientWriteJob {
     pub write: ClientPutOrDelete,
     /// What the write does to the key under the bucket's mode.
     pub effect: WriteEffect,
-    /// The key's state, merged from a quorum of replicas. None if the caller has not read the key first.
+    /// The key's state, merged from a quorum of replicas, or from fewer if it already contains this write.
+    /// None if the caller has not read the key first.
     pub base: Option<VersionSet>,
     /// The GC epoch when `base` was read. Purging tombstones raises this counter, so an
     /// older value shows that `base` may hold deleted data.
