@@ -114,7 +114,7 @@ pub(crate) fn apply_stored_gc_epoch(cx: &mut Cx<'_>, raise: PendingGcEpochRaise)
 }
 
 /// Returns the write that records that this node leaves the ring, if the configuration `after`
-/// removes it. From then on, tombstones may be purged without this node.
+/// or an earlier one removes it. From then on, tombstones may be purged without this node.
 pub(crate) fn mark_left_ring_if_leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Option<Write> {
     let me = cx.cluster.me;
     // A configuration that is still being stored will be in force before this one.
@@ -125,11 +125,22 @@ pub(crate) fn mark_left_ring_if_leaving(cx: &mut Cx<'_>, after: &ClusterConfig) 
         && !before.is_same_ring_change(after)
         && after.old_ring.as_ref().is_some_and(|old| old.member(me).is_none());
     let leaves = is_ring_member(before, me) && (missed || !is_ring_member(after, me));
-    let since = RingEpoch::new(before.epoch.get() + 1);
-    leaves.then(|| {
-        cx.replica.gc_epochs.mark_left_ring(since);
-        Write::put_meta(META_GC_EPOCHS_KEY, cx.replica.gc_epochs.to_bytes())
-    })
+    let gc_epochs = &mut cx.replica.gc_epochs;
+    if leaves {
+        gc_epochs.mark_left_ring(RingEpoch::new(before.epoch.get() + 1));
+    }
+    // Every later configuration repeats the mark, because a full disk may reject the one that has set it.
+    gc_epochs.has_left_ring().then(|| Write::put_meta(META_GC_EPOCHS_KEY, gc_epochs.to_bytes()))
+}
+
+/// Takes back the mark of [`mark_left_ring_if_leaving`] if the disk was too full for every configuration that
+/// carried it. Otherwise an older configuration of an aborted join would look like a rejoin, and this node
+/// would quarantine the records that it has received.
+pub(crate) fn undo_mark_left_ring(cx: &mut Cx<'_>) {
+    let latest = cx.out.config_being_stored().unwrap_or(&cx.cluster.config);
+    if latest.epoch < cx.replica.gc_epochs.left_ring_at_epoch() {
+        cx.replica.gc_epochs.clear_left_ring();
+    }
 }
 
 /// Records on disk that this node no longer holds records from its previous ring membership.

@@ -21,7 +21,9 @@ use quorate_runtime::{
 use quorate_wire::Limit;
 
 use crate::{
-    data_directory::gc_epochs::{apply_stored_gc_epoch, undo_clear_left_ring_flag},
+    data_directory::gc_epochs::{
+        apply_stored_gc_epoch, undo_clear_left_ring_flag, undo_mark_left_ring,
+    },
     node::components::Components,
     queries::{page_server::send_digest, scan_rules::DerivedTableStates},
 };
@@ -134,6 +136,7 @@ impl Components {
                 self.directory.on_quarantine_disk_full(cx);
             }
             Some(AfterPersistAction::GcEpochRaised(_)) => self.gc.on_gc_epoch_disk_full(),
+            Some(AfterPersistAction::AdoptConfig(_)) => undo_mark_left_ring(cx),
             Some(AfterPersistAction::LeftRingCleared(left)) => {
                 undo_clear_left_ring_flag(cx, left);
             }

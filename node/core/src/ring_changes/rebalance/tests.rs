@@ -367,3 +367,41 @@ fn aborted_join_leaves_records_of_joining_node_in_place() {
         assert!(fixture.stored_record("k").is_some());
     }
 }
+
+#[test]
+fn abort_that_full_disk_rejects_does_not_make_join_look_like_rejoin() {
+    let mut fixture = Fixture::new(4);
+    fixture.adopt_config(&stable_config(&fixture.config(), &[2, 3, 4]));
+    fixture.advance_ms(5_000);
+    let joining = quorate_runtime::fixtures::ring_change_config(&fixture.config(), &[1, 2, 3, 4]);
+    fixture.adopt_config(&joining);
+    fixture.store_raw_record("k", fixture.record_written_by_peer("k", "acknowledged"));
+    let still_joining = joining.with_data_dir_ids(&[], String::new());
+    let aborted = still_joining.abort_ring_change(|_| NodeUuid::ANY).unwrap();
+
+    fixture.is_disk_full = true;
+    fixture.adopt_config(&aborted);
+    fixture.is_disk_full = false;
+    fixture.adopt_config(&still_joining);
+    fixture.advance_ms(2_000);
+    assert_eq!(fixture.quarantined_count(), 0);
+    assert!(fixture.stored_record("k").is_some());
+
+    fixture.adopt_config(&aborted);
+    assert_eq!(fixture.node.shared.replica.gc_epochs.left_ring_at_epoch(), aborted.epoch);
+}
+
+#[test]
+fn departure_is_stored_with_next_configuration_if_full_disk_rejects_its_own() {
+    let mut fixture = Fixture::new(4);
+    let departure = stable_config(&fixture.config(), &[2, 3, 4]);
+    fixture.store_raw_record("k", fixture.record_written_by_peer("k", "acknowledged"));
+    fixture.hold_disk_completions();
+    fixture.is_disk_full = true;
+    fixture.adopt_config(&departure);
+    fixture.is_disk_full = false;
+    fixture.adopt_config(&departure.with_data_dir_ids(&[], String::new()));
+    fixture.release_disk_completions();
+    fixture.restart();
+    assert!(fixture.node.shared.replica.gc_epochs.has_left_ring());
+}
