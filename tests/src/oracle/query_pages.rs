@@ -14,7 +14,7 @@ use quorate_runtime::message::{
 use quorate_wire::{GetReply, Name, QueryItem, QueryRange, QueryReply, QueryRequest, QuerySource};
 
 use super::{CheckResult, Violation, listing, read_consistency::PendingRead};
-use crate::world::World;
+use crate::{clients::workload::R_DEFAULT, world::World};
 
 const GUARANTEE: &str = "pages (P1, P3)";
 const WORK_GUARANTEE: &str = "work (P7)";
@@ -150,7 +150,9 @@ impl World {
 
     /// Returns the read with its R capped to the size of the smallest ring since it began.
     pub(crate) fn capped_to_ring(&self, read: &PendingRead) -> PendingRead {
-        PendingRead { r: read.r.min(self.rings.min_size_since(read.started)), ..read.clone() }
+        // The oracles assume N = 3. If N may be four or five, three replicas are only a majority.
+        let r = if self.options.sites.changes_n { read.r.min(R_DEFAULT) } else { read.r };
+        PendingRead { r: r.min(self.rings.min_size_since(read.started)), ..read.clone() }
     }
 
     /// Checks an item as the response to a get.
