@@ -192,6 +192,20 @@ fn cluster_from_0_6_0_starts(engine: &str) {
     assert_eq!(dev.engine(1), engine);
 }
 
+/// The fixture's nodes all start at new addresses, and n3 is nobody's first seed.
+#[test]
+#[ignore = "second tier"]
+fn moved_node_that_has_met_its_own_shards_still_looks_for_other_nodes() {
+    let dev = prepare("0.6.0-fjall");
+    dev.node("start", 3);
+    wait_until("the shards of n3 connect to each other", || {
+        let log = dev.log(3);
+        ["n3", "n3/1"].iter().all(|peer| log.contains(&format!("connected peer=\"{peer}\"")))
+    });
+    dev.start_nodes().result().unwrap();
+    dev.wait_until_settled();
+}
+
 #[test]
 #[ignore = "second tier"]
 fn backup_from_0_6_0_restores_into_new_cluster() {

@@ -149,6 +149,17 @@ impl Host {
         self.connections.peer_connection_count() != 0
     }
 
+    /// True if a member is unreachable, and no reachable one has `address`. That member may have moved there.
+    pub(crate) fn may_find_member_at(&self, address: &str) -> bool {
+        let inner = self.lock_state();
+        let view = inner.node.state_view();
+        !view.unreachable_members().is_empty()
+            && !inner
+                .links
+                .iter()
+                .any(|(id, link)| link.address() == address && view.can_reach(*id))
+    }
+
     /// True for a node that has joined the cluster, but has not been given partitions of the ring yet.
     pub(crate) fn has_yet_to_join_ring(&self) -> bool {
         let inner = self.lock_state();

@@ -344,13 +344,15 @@ impl Joiner {
         }
     }
 
-    /// Repeats the join request to a member from time to time, in three cases:
+    /// Repeats the join request to a member from time to time, in four cases:
     ///
     /// - The node waits for its partitions. The member that it asked first may have failed
     ///   before it informed the others.
     /// - The node has no connection to any other node, and needs their present addresses.
     /// - No other node connects to this one. They may use an outdated address, which this node
     ///   corrects when it learns of it.
+    /// - A member is unreachable. If all nodes have moved, those that find each other first, such as the
+    ///   shards of one node, would otherwise stop looking for the rest.
     pub(crate) async fn resend_join_periodically(self: Arc<Self>, host: Arc<Host>) {
         // A further shard starts without a request of its own, and cannot be staged before it has sent one.
         let mut is_known = host.is_first_shard() || host.epoch_if_member().is_some();
@@ -361,6 +363,7 @@ impl Joiner {
             if !host.has_yet_to_join_ring()
                 && host.has_outbound_connection()
                 && host.has_inbound_connection()
+                && !host.may_find_member_at(address)
             {
                 continue;
             }
