@@ -192,15 +192,16 @@ fn cluster_from_0_6_0_starts(engine: &str) {
     assert_eq!(dev.engine(1), engine);
 }
 
-/// The fixture's nodes all start at new addresses, and n3 is nobody's first seed.
+/// The fixture's nodes all start at new addresses. The first seed of n1 is n2, and that of n2 is n1.
 #[test]
 #[ignore = "second tier"]
-fn moved_node_that_has_met_its_own_shards_still_looks_for_other_nodes() {
+fn moved_nodes_that_have_found_each_other_still_look_for_the_rest() {
     let dev = prepare("0.6.0-fjall");
     dev.node("start", 3);
-    wait_until("the shards of n3 connect to each other", || {
-        let log = dev.log(3);
-        ["n3", "n3/1"].iter().all(|peer| log.contains(&format!("connected peer=\"{peer}\"")))
+    dev.node("start", 4);
+    wait_until("n3 and n4 connect to each other", || {
+        dev.log(3).contains(r#"connected peer="n4""#)
+            && dev.log(4).contains(r#"connected peer="n3""#)
     });
     dev.start_nodes().result().unwrap();
     dev.wait_until_settled();
