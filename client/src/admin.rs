@@ -254,7 +254,7 @@ impl Admin {
         let request = Request::Explain(ExplainRequest {
             bucket: bucket.to_owned(),
             key: Bytes::copy_from_slice(key.as_ref()),
-            sort: Bytes::copy_from_slice(sort.as_ref()),
+            sort: Some(Bytes::copy_from_slice(sort.as_ref())),
             timeout_ms: 0,
         });
         send_request!(self, request, Idempotency::Read, Response::Explained(explanation) => explanation)

@@ -22,10 +22,12 @@ impl ClusterVersion {
     pub const V3: Self = Self(3);
     /// The formats of release 0.6.
     pub const V4: Self = Self(4);
+    /// The formats of release 0.7.
+    pub const V5: Self = Self(5);
     /// The oldest version in which this release can run.
     pub const OLDEST: Self = Self::V3;
     /// The newest version that this release supports.
-    pub const NEWEST: Self = Self::V4;
+    pub const NEWEST: Self = Self::V5;
 
     /// Returns the version with this number, which may belong to a later release.
     #[must_use]

@@ -50,7 +50,7 @@ async fn patch_sends_one_request_and_returns_merged_document() {
     let written = patch.sort("s").await.unwrap();
     let sent = writes.try_recv().unwrap();
     assert_eq!((sent.update, sent.context, sent.content_type), (UpdateKind::Patch, None, None));
-    assert_eq!([sent.sort, sent.value.unwrap()], ["s", r#"{"phone":null}"#]);
+    assert_eq!([sent.sort.unwrap(), sent.value.unwrap()], ["s", r#"{"phone":null}"#]);
     assert_eq!(written.document().unwrap().value, DOCUMENT);
     assert!(written.context().is_err() && written.sum.is_none());
 

@@ -134,9 +134,10 @@ pub struct GetRequest {
     pub bucket: String,
     /// The key: 1 to 4,096 bytes.
     pub key: Bytes,
-    /// The item's sort key, in a sorted bucket: at most 1,024 bytes.
-    #[serde(default, skip_serializing_if = "Bytes::is_empty")]
-    pub sort: Bytes,
+    /// The item's sort key: at most 1,024 bytes. A sorted bucket requires one, and others accept only the
+    /// empty one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sort: Option<Bytes>,
     /// The number of replicas that must respond; the bucket's `r` if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub r: Option<u8>,
@@ -166,8 +167,8 @@ pub struct GetRequest {
 /// The maximum number of contexts in [`GetRequest::session_contexts`].
 pub const SESSION_CONTEXTS_MAX: usize = 16;
 
-/// A precondition that the node checks before a write; if it fails, the write is not applied. In
-/// strong buckets, check and write are atomic. In other buckets, two racing writers may both succeed.
+/// A precondition that the node checks before a write; if it fails, the write is not applied. Check
+/// and write are atomic. Outside strong buckets, two racing writers may both succeed during a failure.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
     /// No precondition.
@@ -180,6 +181,13 @@ pub enum Condition {
     /// Reject if a live value exists.
     #[serde(rename = "absent")]
     IfAbsent,
+    /// Reject unless a live value exists.
+    #[serde(rename = "exists")]
+    IfExists,
+    /// For the put of a document: reject if a field that the put changes has been changed since the context
+    /// was read. In a strong bucket, reject if anything has.
+    #[serde(rename = "fields")]
+    IfFieldsMatch,
 }
 
 /// What a write does to the value.
@@ -223,9 +231,10 @@ pub struct WriteRequest {
     pub bucket: String,
     /// The key: 1 to 4,096 bytes.
     pub key: Bytes,
-    /// The item's sort key, in a sorted bucket: at most 1,024 bytes.
-    #[serde(default, skip_serializing_if = "Bytes::is_empty")]
-    pub sort: Bytes,
+    /// The item's sort key: at most 1,024 bytes. A sorted bucket requires one, and others accept only the
+    /// empty one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sort: Option<Bytes>,
     /// The value; absent only in a delete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<Bytes>,
@@ -239,7 +248,8 @@ pub struct WriteRequest {
     /// without a context, because it would remove nothing.
     ///
     /// A blind put of a document writes all its fields, but replaces only the versions that its context
-    /// covers, if it has a context. Other bucket modes ignore the flag on a put.
+    /// covers, if it has a context. A blind patch with a context also replaces the conflicts that were read,
+    /// in the fields that it names. Other bucket modes ignore the flag on a put or a patch.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub blind: bool,
     /// Distinct nodes that must have the write on disk; the bucket's `w` if absent.
@@ -298,12 +308,20 @@ pub struct WriteRequest {
     pub guard: Option<WriteGuard>,
 }
 
+impl WriteRequest {
+    /// Returns the sort key, which is empty if the request has none.
+    #[must_use]
+    pub fn sort_key(&self) -> &[u8] {
+        self.sort.as_deref().unwrap_or_default()
+    }
+}
+
 /// How a write depends on an earlier read, apart from the causal context.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WriteBasis {
-    /// The read found no key. In a strong bucket, the key must still have no value, unless the write has
-    /// another condition.
+    /// The read found no key. For a delete outside last-write-wins buckets, and for any write in a strong
+    /// bucket, the key must still have no value, unless the write has another condition.
     MissingKey,
     /// The put's expiry was copied from the read. A TTL renewal since that read takes precedence.
     CopiedExpiry,
@@ -367,9 +385,10 @@ pub struct ExplainRequest {
     pub bucket: String,
     /// The key: 1 to 4,096 bytes.
     pub key: Bytes,
-    /// The item's sort key, in a sorted bucket: at most 1,024 bytes.
-    #[serde(default, skip_serializing_if = "Bytes::is_empty")]
-    pub sort: Bytes,
+    /// The item's sort key: at most 1,024 bytes. A sorted bucket requires one, and others accept only the
+    /// empty one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sort: Option<Bytes>,
     /// Milliseconds left until the request's deadline.
     pub timeout_ms: u32,
 }

@@ -110,7 +110,8 @@ const fn is_zero(value: &u8) -> bool {
 /// A write that reached its quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteReply {
-    /// The opaque causal context, which covers exactly the versions in `siblings`.
+    /// The opaque causal context, which covers exactly the versions in `siblings`. It is for a caller that
+    /// merges them; others use [`context_for_next_write`](Self::context_for_next_write).
     pub context: Bytes,
     /// All siblings of the key at the coordinator after the write.
     pub siblings: Vec<Version>,
@@ -140,16 +141,34 @@ pub struct WriteReply {
     /// so a session may use it for reads, but not for writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unread_context: Option<Bytes>,
+    /// Present if `siblings` has other values than the one written. A write with this context replaces only
+    /// what this writer has read or written.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_context: Option<Bytes>,
 }
 
 impl WriteReply {
+    /// True if `siblings` has another write's value, or one that was merged from several writes.
+    #[must_use]
+    pub fn lists_other_values(&self) -> bool {
+        let is_foreign = |version: &Version| version.op_id != self.op_id && !version.tombstone;
+        self.version.is_none() && self.siblings.iter().any(is_foreign)
+    }
+
+    /// Returns the context with which the writer can write again without replacing anything that it has not
+    /// seen. Until an upgrade is finalized, there may be none.
+    #[must_use]
+    pub fn context_for_next_write(&self) -> Option<&Bytes> {
+        let is_all_own = self.unread_context.is_none() && !self.lists_other_values();
+        self.own_context.as_ref().or(is_all_own.then_some(&self.context))
+    }
+
     /// Shrinks an oversized response to the outcome of the write and the metadata of its own version.
     ///
     /// A later write with `context` would overwrite values that the client never saw. So `context` is cleared
     /// if other writers' values are omitted, except in strong buckets, where it is only a condition.
     pub fn omit_values(&mut self) {
-        let is_foreign = |version: &Version| version.op_id != self.op_id && !version.tombstone;
-        if self.version.is_none() && self.siblings.iter().any(is_foreign) {
+        if self.lists_other_values() {
             self.unread_context = Some(std::mem::take(&mut self.context));
             // Without the document, clients would mistake this count of changed fields for a counter value.
             self.number = None;

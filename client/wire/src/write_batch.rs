@@ -32,7 +32,7 @@ impl WriteBatchRequest {
     #[must_use]
     pub fn payload_size(&self) -> usize {
         let bytes = |write: &WriteRequest| {
-            write.key.len() + write.sort.len() + write.value.as_deref().map_or(0, <[u8]>::len)
+            write.key.len() + write.sort_key().len() + write.value.as_deref().map_or(0, <[u8]>::len)
         };
         self.writes.iter().map(bytes).sum()
     }

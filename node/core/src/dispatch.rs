@@ -86,7 +86,7 @@ pub(crate) fn overload_error(limit: Limit, request: &Request) -> ErrorBody {
 fn request_bytes_and_rejection_note(request: &Request) -> (usize, &'static str) {
     match request {
         Request::Put(write) | Request::Delete(write) => (
-            write.key.len() + write.sort.len() + write.value.as_ref().map_or(0, Bytes::len),
+            write.key.len() + write.sort_key().len() + write.value.as_ref().map_or(0, Bytes::len),
             "; nothing was applied",
         ),
         // A restored key may be larger than the whole limit. The server has reserved memory for all of it.
@@ -195,7 +195,7 @@ pub(crate) fn dispatch_request(
         }
         Request::Explain(explain) => {
             let (_, record_key) =
-                resolve_bucket_and_key(cx, &explain.bucket, &explain.key, &explain.sort)?;
+                resolve_bucket_and_key(cx, &explain.bucket, &explain.key, explain.sort.as_deref())?;
             let handle = cx.out.new_op_handle();
             let deadline = cx.cluster.request_deadline(explain.timeout_ms);
             let op = ExplainOp::start(cx, handle, origin, record_key, deadline);

@@ -105,7 +105,7 @@ fn reproposal_request(
     let request = WriteRequest {
         bucket: bucket.info.name.clone(),
         key,
-        sort,
+        sort: Some(sort),
         op_id: Bytes::from_static(&[0; 16]),
         update,
         if_version,

@@ -17,6 +17,7 @@ use litemap::LiteMap;
 use quorate_dynamo::{
     get::PRE_READ_AGE_MAX,
     interface::validate::{EventualWrite, ValidWrite, WriteSource, validate},
+    put::start::is_first_reachable_owner,
 };
 use quorate_gossip::Instant;
 use quorate_model::{
@@ -103,6 +104,7 @@ impl BatchEntry {
         let fits = request.update == UpdateKind::Set
             && request.context.is_none()
             && quorum.owners().contains(&cluster.me)
+            && (!write.needs_one_coordinator || is_first_reachable_owner(cx, key))
             && quorum.is_met(reaches);
         let gc_epoch = cx.replica.gc_epoch(key.token);
         (fits && !needs_hint && !needs_relay).then(|| Self {

@@ -32,6 +32,17 @@ pub const STATED_DEFAULT_WEIGHT: FormatGate =
 /// Members that are further shards of a node, and the staged change of their number.
 pub const SHARDS: FormatGate = FormatGate::new(ClusterVersion::V4, "running several shards");
 
+/// The condition `IfExists` in a forwarded write.
+pub const IF_EXISTS: FormatGate =
+    FormatGate::new(ClusterVersion::V5, "the condition that a key exists");
+
+/// The condition `IfFieldsMatch` in a forwarded write.
+pub const IF_FIELDS_MATCH: FormatGate =
+    FormatGate::new(ClusterVersion::V5, "the condition that fields are unchanged");
+
+/// Partial contexts, and the field `own_context` in the response to a write.
+pub const PARTIAL_CONTEXTS: FormatGate = FormatGate::new(ClusterVersion::V5, "a partial context");
+
 /// A change of a message or of a stored format that an older release does not understand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FormatGate {

@@ -16,8 +16,8 @@ pub use self::{
     },
     restore_conflicts::ConflictTree,
     tree::{
-        Json, Object, count_fields, json_content_type, json_pointer, merge_patch, render,
-        write_quoted_field_name,
+        Json, Object, count_fields, json_content_type, json_pointer, merge_patch, only_removes,
+        render, write_quoted_field_name,
     },
 };
 

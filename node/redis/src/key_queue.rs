@@ -355,7 +355,7 @@ impl<W> KeyQueue<W> {
         Request::Get(GetRequest {
             bucket: self.bucket.clone(),
             key: self.name.key.clone(),
-            sort: self.name.sort.clone(),
+            sort: Some(self.name.sort.clone()),
             timeout_ms: NODE_REQUEST_TIMEOUT_MS,
             ..GetRequest::default()
         })
@@ -366,7 +366,7 @@ impl<W> KeyQueue<W> {
         WriteRequest {
             bucket: self.bucket.clone(),
             key: self.name.key.clone(),
-            sort: self.name.sort.clone(),
+            sort: Some(self.name.sort.clone()),
             timeout_ms: NODE_REQUEST_TIMEOUT_MS,
             ..WriteRequest::default()
         }

@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// The newest format of data directories that this release reads and writes.
-pub const NEWEST_FORMAT: u32 = 6;
+pub const NEWEST_FORMAT: u32 = 7;
 /// The format at cluster version 1; each further version adds one.
 const FORMAT_AT_CLUSTER_V1: u32 = 3;
 /// The format at the oldest supported cluster version. A new directory starts with it, because its node may

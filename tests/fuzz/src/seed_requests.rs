@@ -24,7 +24,7 @@ const TIMEOUT_MS: u32 = 1_000;
 /// Returns the writes that fill a new cluster.
 pub(crate) fn first_writes() -> [Request; 5] {
     let item = |sort: &'static str| WriteRequest {
-        sort: sort.into(),
+        sort: Some(sort.into()),
         value: Some(r#"{"a":"x"}"#.into()),
         ..write("a", UpdateKind::Set)
     };
@@ -91,7 +91,7 @@ pub(crate) fn samples() -> Vec<Request> {
         Request::Explain(ExplainRequest {
             bucket: "b".to_owned(),
             key: KEY,
-            sort: Bytes::new(),
+            sort: None,
             timeout_ms: TIMEOUT_MS,
         }),
     ]);
@@ -224,7 +224,7 @@ pub(crate) fn write(bucket: &str, update: UpdateKind) -> WriteRequest {
     WriteRequest {
         bucket: bucket.to_owned(),
         key: KEY,
-        sort: Bytes::from(if bucket == "a" { "s" } else { "" }),
+        sort: Some(Bytes::from(if bucket == "a" { "s" } else { "" })),
         value: Some("1".into()),
         op_id: vec![1; 16].into(),
         update,

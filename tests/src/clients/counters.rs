@@ -260,7 +260,14 @@ impl World {
         let (bucket, key, sort) = key_parts(is_counter, number);
         let timeout_ms = self.client_timeout_ms();
         let r = (!self.faults_on).then_some(self.options.replicas);
-        Request::Get(GetRequest { bucket, key, sort, r, timeout_ms, ..GetRequest::default() })
+        Request::Get(GetRequest {
+            bucket,
+            key,
+            sort: Some(sort),
+            r,
+            timeout_ms,
+            ..GetRequest::default()
+        })
     }
 
     /// Returns a write request with only the bucket, key, sort key and timeout set.
@@ -269,7 +276,7 @@ impl World {
         WriteRequest {
             bucket,
             key,
-            sort,
+            sort: Some(sort),
             timeout_ms: self.client_timeout_ms(),
             ..WriteRequest::default()
         }

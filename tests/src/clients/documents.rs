@@ -326,7 +326,7 @@ impl World {
             DocumentAction::Get | DocumentAction::Write(_) => Request::Get(GetRequest {
                 bucket: DOCUMENT_BUCKET.to_owned(),
                 key,
-                sort,
+                sort: Some(sort),
                 r: (!self.faults_on).then_some(self.options.replicas),
                 timeout_ms,
                 ..GetRequest::default()
@@ -340,7 +340,7 @@ impl World {
         let request = WriteRequest {
             bucket: DOCUMENT_BUCKET.to_owned(),
             key,
-            sort,
+            sort: Some(sort),
             timeout_ms: self.client_timeout_ms(),
             ..WriteRequest::default()
         };

@@ -188,7 +188,7 @@ impl World {
         let get = GetRequest {
             bucket: self.options.bucket().to_owned(),
             key,
-            sort,
+            sort: Some(sort),
             ..GetRequest::default()
         };
         let watched = WatchedRead::Key { get, unless: None };

@@ -25,7 +25,7 @@ impl World {
             _ => Request::Explain(ExplainRequest {
                 bucket: self.options.bucket().to_owned(),
                 key,
-                sort,
+                sort: Some(sort),
                 timeout_ms: TIMEOUT_MS,
             }),
         };

@@ -436,7 +436,7 @@ impl Workload {
         let request = Request::Put(WriteRequest {
             bucket: self.bucket.to_owned(),
             key: self.name(op.key).key,
-            sort: self.name(op.key).sort,
+            sort: Some(self.name(op.key).sort),
             value: Some(Bytes::from_static(b"another value under the same id")),
             w: (op.w != W_DEFAULT).then_some(op.w),
             // If the first write had a strict quorum, use one again. Otherwise this write might reach only
@@ -477,7 +477,7 @@ impl Workload {
         let request = Request::Get(GetRequest {
             bucket: self.bucket.to_owned(),
             key: self.name(read.key).key,
-            sort: self.name(read.key).sort,
+            sort: Some(self.name(read.key).sort),
             r,
             pr: None,
             sites: None,
@@ -506,7 +506,7 @@ impl Workload {
         let mut write = WriteRequest {
             bucket: self.bucket.to_owned(),
             key: self.name(op.key).key,
-            sort: self.name(op.key).sort,
+            sort: Some(self.name(op.key).sort),
             value: op.value.clone(),
             context: context(op),
             content_type: op.value.as_ref().and_then(|_| index.content_type()),

@@ -99,7 +99,16 @@ pub fn check_rejection(
     let key = op.key;
     let condition = op.condition;
     let wrong = match condition {
-        Condition::None => true,
+        Condition::None | Condition::IfFieldsMatch => true,
+        Condition::IfExists => {
+            let n = read_oracle.n();
+            let read_quorum = (n - op.w + 1).max(n / 2 + 1);
+            let mut applied = history.dots[index_of(key)].values();
+            !op.sloppy
+                && op.frontier.iter().any(|known| read_oracle.must_see(key, read_quorum, known))
+                && applied.all(|other| !history.op(*other).may_vanish())
+                && !exempt_if(read_oracle.lost_since(key, op.started), GUARANTEE, LOST_DURING_READ)
+        }
         Condition::IfAbsent => history.dots[index_of(key)].is_empty(),
         Condition::IfMatch if op.sloppy => false,
         Condition::IfMatch => {

@@ -1,7 +1,7 @@
 //! Until an upgrade is finalized, nodes send and store only what the previous release understands.
 //!
 //! The oracle ignores the code's version gates, because a missing gate is the bug to find. It uses the frozen
-//! formats in `upgrade_formats/v3.txt` and in this file, which change only after a release.
+//! formats in `upgrade_formats/v4.txt` and in this file, which change only after a release.
 
 mod new_field_detection;
 
@@ -17,12 +17,12 @@ pub(crate) const GUARANTEE: &str = "rolling upgrade";
 const META_FORMATS: [(&[u8], &[u8]); 21] = [
     (b"aside-run", b"\x01"),
     (b"aside/", b"\x01"),
-    (b"decree", b"QDCR\x04\0\x03"),
+    (b"decree", b"QDCR\x04\0\x04"),
     (b"decree-clean", b""),
     (b"decree-pulled-by", b"QTRF\x01"),
     (b"decree-staged", b""),
     (b"decree-vote", b"QACC\x01"),
-    (b"directory-version", b"\x03"),
+    (b"directory-version", b"\x04"),
     (b"due-built", b""),
     (b"feed", b"QFED\x01"),
     (b"gap/", b""),

@@ -135,14 +135,14 @@ impl World {
                 let name = self.documents.name(number);
                 DOCUMENT_BUCKET.clone_into(&mut write.bucket);
                 write.key = name.key;
-                write.sort = name.sort;
+                write.sort = Some(name.sort);
                 write.value = Some(r#"{"last":true}"#.into());
                 write.update = UpdateKind::Patch;
             }
             TargetKey::Member(number) => {
                 SET_BUCKET.clone_into(&mut write.bucket);
                 write.key = SET_KEY.into();
-                write.sort = number.to_string().into();
+                write.sort = Some(number.to_string().into());
                 write.update = UpdateKind::Add;
             }
         }

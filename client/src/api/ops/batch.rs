@@ -85,7 +85,7 @@ impl<Kind: Send + 'static> Operation for Write<Kind> {
         matches!(write.update, UpdateKind::Set | UpdateKind::Patch).then_some((
             write.bucket.as_str(),
             &write.key[..],
-            &write.sort[..],
+            write.sort_key(),
         ))
     }
 

@@ -130,7 +130,7 @@ impl<Out> Get<Out> {
 
     pub(super) fn value_name(&self) -> ValueName<'_> {
         let GetRequest { bucket, key, sort, .. } = &self.request;
-        ValueName { bucket, key, sort }
+        ValueName { bucket, key, sort: sort.as_deref().unwrap_or_default() }
     }
 
     pub(super) fn decode(&self, got: Got) -> Result<Out> {
@@ -142,13 +142,17 @@ impl<Out> Get<Out> {
         let GetRequest { bucket, key, sort, .. } = &self.request;
         let read = self.scope.session.as_ref().zip(context);
         UnseenValues(read.map(|(session, context)| {
-            (session.clone(), (bucket.clone(), key.clone(), sort.clone()), context.clone())
+            (
+                session.clone(),
+                (bucket.clone(), key.clone(), sort.clone().unwrap_or_default()),
+                context.clone(),
+            )
         }))
     }
 
     /// Reads the item with this sort key, in a sorted bucket.
     pub fn sort(mut self, sort: impl AsRef<[u8]>) -> Self {
-        self.request.sort = Bytes::copy_from_slice(sort.as_ref());
+        self.request.sort = Some(Bytes::copy_from_slice(sort.as_ref()));
         self
     }
 
@@ -204,7 +208,8 @@ impl<Out> Get<Out> {
         let Some(session) = &scope.session else {
             return send_get(scope, request).await;
         };
-        let name = (scope.bucket.clone(), request.key.clone(), request.sort.clone());
+        let name =
+            (scope.bucket.clone(), request.key.clone(), request.sort.clone().unwrap_or_default());
         let sent = session.observed_contexts(&name);
         let seen = sent.iter().map(|observed| observed.context.as_bytes().clone());
         request.session_contexts = seen.collect();

@@ -317,7 +317,7 @@ impl<Kind> Write<Kind> {
 
     /// Writes the item with this sort key, in a sorted bucket. A sort key has at most 1,024 bytes.
     pub fn sort(mut self, sort: impl AsRef<[u8]>) -> Self {
-        self.request.sort = Bytes::copy_from_slice(sort.as_ref());
+        self.request.sort = Some(Bytes::copy_from_slice(sort.as_ref()));
         self
     }
 
@@ -460,7 +460,7 @@ impl<Kind> Write<Kind> {
         }
         let session = self.scope.session.clone();
         let name = |request: &WriteRequest| {
-            (request.bucket.clone(), request.key.clone(), request.sort.clone())
+            (request.bucket.clone(), request.key.clone(), request.sort.clone().unwrap_or_default())
         };
         if session
             .as_ref()
@@ -535,7 +535,8 @@ impl<Kind> Write<Kind> {
     /// Reads the key before the write. The time that the read takes is deducted from an explicit timeout.
     async fn read_before_write(&mut self) -> Result<GetReply> {
         let began = Instant::now();
-        let mut get = Get::new(self.scope.clone(), &self.request.key).sort(&self.request.sort);
+        let mut get = Get::new(self.scope.clone(), &self.request.key);
+        get.request.sort.clone_from(&self.request.sort);
         get.request.sites = self.request.sites;
         let reply = get.send_raw().await?;
         drop(get.unseen_values(reply.context.clone().map(Context::from_bytes).as_ref()));

@@ -95,7 +95,7 @@ fn requests_for_keys() -> Vec<(Request, &'static str)> {
         (
             Request::Get(GetRequest {
                 sites: None,
-                sort: Bytes::new(),
+                sort: None,
                 bucket: "b".to_owned(),
                 key: bytes("k"),
                 r: Some(2),
@@ -111,7 +111,7 @@ fn requests_for_keys() -> Vec<(Request, &'static str)> {
         (
             Request::Get(GetRequest {
                 sites: None,
-                sort: Bytes::new(),
+                sort: None,
                 bucket: "b".to_owned(),
                 key: bytes("k"),
                 r: None,
@@ -190,7 +190,7 @@ fn requests_for_buckets_and_nodes() -> Vec<(Request, &'static str)> {
         ),
         (
             Request::Explain(ExplainRequest {
-                sort: Bytes::new(),
+                sort: None,
                 bucket: "b".to_owned(),
                 key: bytes("k"),
                 timeout_ms: 500,
@@ -327,6 +327,7 @@ fn responses_for_keys() -> Vec<(Response, &'static str)> {
                 number: None,
                 resent: false,
                 unread_context: None,
+                own_context: None,
             }),
             "61000000660000010100000000000000\
              87a7636f6e74657874c40163a87369626c696e677390aa64757261626c655f6f6e91a26e\

@@ -31,7 +31,7 @@ fn any_write() -> impl Strategy<Value = WriteRequest> {
                 WriteRequest {
                     restore: None,
                     sites: None,
-                    sort: Bytes::new(),
+                    sort: None,
                     resent: false,
                     blind: retry,
                     content_type: ttl_ms.map(|n| format!("text/x-{n}").parse().unwrap()),

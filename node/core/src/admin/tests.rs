@@ -101,7 +101,7 @@ fn listing_does_not_skip_keys_after_short_replica_page() {
 fn explain_waits_for_hints_of_other_members() {
     let mut fixture = Fixture::new(3);
     let request = fixture.request(Request::Explain(ExplainRequest {
-        sort: Bytes::new(),
+        sort: None,
         bucket: "default".to_owned(),
         key: "cart".into(),
         timeout_ms: 5_000,

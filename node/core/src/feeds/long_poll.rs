@@ -130,12 +130,13 @@ impl LongPollOp {
         request: WaitRequest,
     ) -> Result<Self, ErrorBody> {
         let (record_key, unless) = match &request.watched {
-            WatchedRead::Key { get, unless } => {
-                (resolve_bucket_and_key(cx, &get.bucket, &get.key, &get.sort)?.1, unless.as_ref())
-            }
+            WatchedRead::Key { get, unless } => (
+                resolve_bucket_and_key(cx, &get.bucket, &get.key, get.sort.as_deref())?.1,
+                unless.as_ref(),
+            ),
             WatchedRead::Items { query, .. } => match &query.source {
                 QuerySource::Items(key) => {
-                    (resolve_bucket_and_key(cx, &query.bucket, key, &[])?.1, None)
+                    (resolve_bucket_and_key(cx, &query.bucket, key, Some(&[]))?.1, None)
                 }
                 QuerySource::Index(_) => {
                     return Err(invalid_argument_error(

@@ -117,7 +117,7 @@ impl QueryPlan {
                 ));
             }
             QuerySource::Items(key) => {
-                let (_, collection) = resolve_bucket_and_key(cx, &request.bucket, key, &[])?;
+                let (_, collection) = resolve_bucket_and_key(cx, &request.bucket, key, Some(&[]))?;
                 let read = |bound: &Bytes| check_sort_key(bound).map(|()| bound.clone());
                 (
                     RowSource::Items(collection),

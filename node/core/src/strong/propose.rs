@@ -481,6 +481,7 @@ impl ProposeOp {
         let live = state.siblings().filter(|_| is_last);
         Response::Written(WriteReply {
             unread_context: None,
+            own_context: None,
             context: sign_causal_context(cx, &self.record_key, number),
             siblings: live.map(|(dot, s)| to_client_version(dot, s, false)).collect(),
             durable_on: cx.cluster.member_names(accepted.iter().copied()),
@@ -697,7 +698,8 @@ fn rejection_error(why: OpRejection, condition: Condition, key: &str) -> ErrorBo
             let cause = match condition {
                 Condition::Absent => "it exists already",
                 Condition::NeverWritten => "it has been written since it was read",
-                Condition::Version(_) | Condition::None => {
+                Condition::Exists(None) => "it does not exist",
+                Condition::Version(_) | Condition::Exists(Some(_)) | Condition::None => {
                     "it has changed, expired or been deleted"
                 }
             };

@@ -39,17 +39,6 @@ impl ReadCoordinator {
         merged
     }
 
-    /// Returns what a failed read has learnt: the merge of all responses, except for digests whose values
-    /// have not arrived.
-    pub(super) fn partial_result(&self) -> VersionSet {
-        self.fetched_copies().fold(self.merge_full_records(), |merged, (_, copy)| match copy {
-            FetchedCopy::Digest(record) => {
-                merged.merged_with_valueless_state(&record.version_set).unwrap_or(merged)
-            }
-            FetchedCopy::Absent | FetchedCopy::Full(_) => merged,
-        })
-    }
-
     pub(super) fn has_full_record(&self) -> bool {
         self.full_records().next().is_some()
     }

@@ -74,7 +74,9 @@ impl ReadCoordinator {
         let mut call = ReadCall {
             fetch: Fetch {
                 key: self.record_key.clone(),
-                digest_threshold: (!full).then_some(cx.limits.digest_threshold),
+                // A write may continue with the records of a failed read, so they must be complete.
+                digest_threshold: (!full && self.rules.must_prove_absence)
+                    .then_some(cx.limits.digest_threshold),
                 cached_hash: None,
             },
             is_fallback: self.counted_as_fallbacks.contains(&node),

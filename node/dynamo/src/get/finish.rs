@@ -17,7 +17,9 @@ use super::{
     coordinator_state::{ReadCoordinator, ReadRequester},
     fallback::has_live_value,
 };
-use crate::interface::client_version::{add_conflicts_that_fit_frame, to_version_with_conflicts};
+use crate::interface::client_version::{
+    add_conflicts_that_fit_frame, oldest_first, to_version_with_conflicts,
+};
 
 impl ReadCoordinator {
     /// Sends the result to the requester.
@@ -40,7 +42,7 @@ impl ReadCoordinator {
                 let outcome = match result {
                     Ok(version_set) => ReadOutcome::Quorum(version_set.clone(), self.gc_epoch),
                     Err(error) => {
-                        ReadOutcome::Failed(error, Some((self.partial_result(), self.gc_epoch)))
+                        ReadOutcome::Failed(error, Some((self.merge_full_records(), self.gc_epoch)))
                     }
                 };
                 cx.out.notify_operation(*parent, LocalWorkResult::Read(outcome));
@@ -135,9 +137,9 @@ fn to_get_response_at_time(
     let seal =
         || cluster.context_key.encode_with_mac(cluster.id, key, &state.context_at_time(now_ms));
     GetReply {
-        siblings: live
-            .map(|(dot, sibling)| to_version_with_conflicts(&state, dot, sibling, true))
-            .collect(),
+        siblings: oldest_first(live, |dot, sibling| {
+            to_version_with_conflicts(&state, dot, sibling, true)
+        }),
         context: (!state.version_vector().is_empty()).then(seal),
         ..GetReply::default()
     }

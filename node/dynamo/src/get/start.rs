@@ -59,7 +59,8 @@ pub fn start_quorum_read(
 
 /// Checks a client's get.
 pub fn validate_get(cx: &Cx<'_>, origin: Origin, get: &GetRequest) -> Result<ValidRead, ErrorBody> {
-    let (bucket, record_key) = resolve_bucket_and_key(cx, &get.bucket, &get.key, &get.sort)?;
+    let (bucket, record_key) =
+        resolve_bucket_and_key(cx, &get.bucket, &get.key, get.sort.as_deref())?;
     let mut rules = build_read_rules(cx, &bucket, get.r, get.pr)?;
     if get.sites.is_some() && !bucket.mode_rules().has_tunable_quorums() {
         return Err(strong_quorum_option_error(&bucket));

@@ -7,6 +7,16 @@ use quorate_wire::{
     value_version::CONFLICT_JSON_POINTER_BYTES_MAX,
 };
 
+/// Converts siblings that are ordered by dot, and puts them in the order in which every client gets them.
+pub(crate) fn oldest_first<'a>(
+    siblings: impl Iterator<Item = (Dot, &'a Sibling)>,
+    convert: impl Fn(Dot, &Sibling) -> Version,
+) -> Vec<Version> {
+    let mut versions: Vec<_> = siblings.map(|(dot, sibling)| convert(dot, sibling)).collect();
+    versions.sort_by_key(|version| version.written_at_ms);
+    versions
+}
+
 /// Converts a sibling of `state` to the version that clients see, with the conflicts of its value.
 pub fn to_version_with_conflicts(
     state: &VersionSet,

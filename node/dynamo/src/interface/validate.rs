@@ -11,6 +11,7 @@ use std::hash::Hasher as _;
 
 use bytes::Bytes;
 use quorate_model::{
+    format_gate,
     quorum::Threshold,
     storage::{BucketId, RecordKey},
     versions::{
@@ -19,6 +20,7 @@ use quorate_model::{
         strong::{self, apply},
     },
 };
+use quorate_ring::ClusterVersion;
 use quorate_runtime::{
     cluster::{
         buckets::{Bucket, check_quorum_in_range},
@@ -28,7 +30,7 @@ use quorate_runtime::{
     message::Principal,
 };
 use quorate_wire::{
-    BucketInfo, Condition, ContentType, ErrorBody, ErrorCode, GetRequest, Sites, UpdateKind,
+    BucketInfo, Condition, ContentType, ErrorBody, ErrorCode, GetRequest, Mode, Sites, UpdateKind,
     WriteBasis, WriteGuard, WriteRequest,
     record_name::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX},
     request::SESSION_CONTEXTS_MAX,
@@ -80,6 +82,9 @@ pub struct EventualWrite {
     pub(crate) content_type: Option<ContentType>,
     pub(crate) effect: WriteEffect,
     pub(crate) precondition: Precondition,
+    /// True if the write depends on the key's state, or is a delete, on which such writes depend. They all go
+    /// to the key's first reachable owner, which applies them one at a time.
+    pub needs_one_coordinator: bool,
     pub(crate) timing: WriteTimestamps,
     /// W and PW.
     pub threshold: Threshold,
@@ -130,8 +135,10 @@ pub fn validate(
         }
         _ => {}
     }
-    let (bucket, record_key) =
-        resolve_bucket_and_key(cx, &request.bucket, &request.key, &request.sort)?;
+    let is_forwarded = matches!(source, WriteSource::Forwarded { .. });
+    // Nodes of release 0.6 omit an empty sort key when they forward a write.
+    let sort = request.sort.as_deref().or(is_forwarded.then_some(&[]));
+    let (bucket, record_key) = resolve_bucket_and_key(cx, &request.bucket, &request.key, sort)?;
     if cx.cluster.catalogue.check_writable(&request.bucket, &bucket)? {
         require_bulk_load_ticket(request)?;
         if bucket.info.site_count() > 1 {
@@ -141,7 +148,7 @@ pub fn validate(
     }
     let guard = request.guard;
     cx.cluster.catalogue.check_write_target_is_current(&bucket, guard)?;
-    infer_if_absent_condition(&bucket, request);
+    resolve_condition(cx, &bucket, request, is_forwarded)?;
     if request.update == UpdateKind::Add {
         if !bucket.info.sorted {
             return Err(unsorted_bucket_error(&bucket));
@@ -170,16 +177,18 @@ pub fn validate(
         let has_ttl = request.ttl_ms.or(request.expires_at_ms).is_some() || bucket.info.ttl_ms != 0;
         if !has_ttl && bucket.mode_rules().supports_renewals {
             return Err(invalid_argument_error(
-                "the bucket has no ttl, so a renewal needs one; 0 means no expiry",
+                "the bucket has no ttl, so a renewal needs one, which can be `never`",
             ));
         }
     }
     let id = request.op_id[..].try_into();
     let id = id.map_err(|_| invalid_argument_error("an operation id must be 16 bytes long"))?;
     let context = match &request.context {
-        Some(sealed) => decode_context(cx, &record_key, sealed).map_err(|error| {
-            wrong_bucket_generation_error(cx, request, &record_key, sealed).unwrap_or(error)
-        })?,
+        Some(sealed) => decode_context(cx, &record_key, sealed)
+            .map_err(|error| {
+                wrong_bucket_generation_error(cx, request, &record_key, sealed).unwrap_or(error)
+            })?
+            .for_write(),
         None if request.condition == Condition::IfMatch && request.if_version.is_none() => {
             return Err(invalid_argument_error(
                 "a write on the condition that the key is unchanged needs a context",
@@ -188,7 +197,6 @@ pub fn validate(
         None => Context::default(),
     };
     let op = OpId { principal: xxh3_64(principal.name.as_bytes()), id: u128::from_be_bytes(id) };
-    let is_forwarded = matches!(source, WriteSource::Forwarded { .. });
     let timing = WriteTimestamps::from_request(cx, &bucket, request, op.id, is_forwarded)?;
     timing.set_first_attempt_time(cx, request);
     let parts = CommonWriteFields { bucket, record_key, op, context, timing, guard };
@@ -205,16 +213,50 @@ pub fn validate(
     }
 }
 
-/// Makes a strong write conditional on absence if it is based on a read that found no key.
-fn infer_if_absent_condition(bucket: &Bucket, request: &mut WriteRequest) {
-    if request.basis == Some(WriteBasis::MissingKey)
-        && matches!(bucket.mode_rules().protocol, ReplicationProtocol::Consensus)
-        && request.condition == Condition::None
-        && request.if_version.is_none()
-        && request.restore.is_none()
-    {
-        request.condition = Condition::IfAbsent;
+/// Makes a condition explicit that follows from the bucket's mode. Fails if the cluster cannot check it.
+fn resolve_condition(
+    cx: &Cx<'_>,
+    bucket: &Bucket,
+    request: &mut WriteRequest,
+    is_forwarded: bool,
+) -> Result<(), ErrorBody> {
+    let is_strong = bucket.mode_rules().uses_consensus();
+    // The sender of a forwarded write may already know a higher version.
+    let version =
+        if is_forwarded { ClusterVersion::NEWEST } else { cx.cluster.cluster_format_version() };
+    match request.condition {
+        Condition::None
+            if is_strong
+                && request.basis == Some(WriteBasis::MissingKey)
+                && request.if_version.is_none()
+                && request.restore.is_none() =>
+        {
+            request.condition = Condition::IfAbsent;
+        }
+        Condition::None | Condition::IfMatch | Condition::IfAbsent => {}
+        Condition::IfExists => format_gate::IF_EXISTS.require_enabled(version)?,
+        Condition::IfFieldsMatch
+            if request.update != UpdateKind::Set || request.value.is_none() =>
+        {
+            return Err(invalid_argument_error("only a put can be an edit").not_applied());
+        }
+        Condition::IfFieldsMatch if is_strong => {
+            request.condition =
+                if request.context.is_some() { Condition::IfMatch } else { Condition::IfAbsent };
+        }
+        Condition::IfFieldsMatch if bucket.info.mode != Mode::Document => {
+            let why = "does not support edits: an edit needs the mode document or strong";
+            return Err(mode::invalid_for_bucket_error(&bucket.info, why));
+        }
+        Condition::IfFieldsMatch if format_gate::IF_FIELDS_MATCH.is_enabled_at_version(version) => {
+        }
+        // Without the condition, concurrent changes of a field are all kept as conflicts.
+        Condition::IfFieldsMatch => {
+            request.condition = Condition::None;
+            request.blind = request.context.is_none();
+        }
     }
+    Ok(())
 }
 
 /// Rejects a client's write to a generation being bulk-loaded, unless it carries a bulk load ticket.
@@ -241,7 +283,7 @@ fn wrong_bucket_generation_error(
     hidden.find(|id| {
         decode_context(cx, &RecordKey::new(key.token, *id, key.key.clone()), sealed).is_ok()
     })?;
-    let code = if request.condition == Condition::IfMatch {
+    let code = if matches!(request.condition, Condition::IfMatch | Condition::IfFieldsMatch) {
         ErrorCode::Conflict
     } else {
         ErrorCode::BadContext
@@ -295,22 +337,39 @@ fn validate_eventual(
     if rules.ttl_start == TtlStartPoint::FirstAttempt {
         request.expires_at_ms = timing.expires_at_ms;
     }
+    let removes_nothing = request.value.is_none()
+        && request.basis == Some(WriteBasis::MissingKey)
+        && !is_blind
+        && !rules.uses_timestamps;
+    let precondition = match request.condition {
+        Condition::None | Condition::IfExists
+            if !effect.coordination_rules().replaces_context && request.context.is_some() =>
+        {
+            Precondition::Match
+        }
+        Condition::None if removes_nothing => Precondition::NoKnownValue,
+        Condition::IfExists if removes_nothing => {
+            let message =
+                "a delete with an empty context removes nothing, so it cannot require a value";
+            return Err(ErrorBody::new(ErrorCode::Conflict, message)
+                .not_applied()
+                .with_advice("Read the key again"));
+        }
+        Condition::None | Condition::IfFieldsMatch => Precondition::None,
+        Condition::IfMatch => Precondition::Match,
+        Condition::IfAbsent => Precondition::Absent,
+        Condition::IfExists => Precondition::Exists,
+    };
     Ok(Box::new(EventualWrite {
-        // Leave the write's condition out of the hash. In eventually consistent buckets it is only
-        // advisory, so a retry that drops or adds it is still the same request.
+        needs_one_coordinator: request.condition != Condition::None
+            || precondition != Precondition::None
+            || request.value.is_none()
+            || effect.depends_on_document(&parts.context),
+        // Leave the write's condition out of the hash, because `update` drops it during a failure.
         request_hash: retry_detection_hash(request, Condition::None),
         value: request.value.clone(),
         content_type: request.content_type.clone(),
-        precondition: match request.condition {
-            Condition::None
-                if !effect.coordination_rules().replaces_context && request.context.is_some() =>
-            {
-                Precondition::Match
-            }
-            Condition::None => Precondition::None,
-            Condition::IfMatch => Precondition::Match,
-            Condition::IfAbsent => Precondition::Absent,
-        },
+        precondition,
         effect,
         timing,
         threshold: Threshold::for_write(info, request.w, request.pw),
@@ -398,7 +457,7 @@ pub fn resolve_bucket_and_key(
     cx: &Cx<'_>,
     bucket: &str,
     key: &Bytes,
-    sort: &[u8],
+    sort: Option<&[u8]>,
 ) -> Result<(Bucket, RecordKey), ErrorBody> {
     if key.is_empty() || key.len() > KEY_BYTES_MAX {
         let length = key.len();
@@ -407,6 +466,16 @@ pub fn resolve_bucket_and_key(
         )));
     }
     let bucket = cx.cluster.catalogue.find(bucket)?;
+    if sort.is_none() && bucket.info.sorted {
+        let message = format!(
+            "bucket {:?} is sorted, so a request for one item needs its sort key",
+            bucket.info.name
+        );
+        return Err(invalid_argument_error(message).not_applied().with_advice(
+            "Give `sort`, which may be empty. To read or delete a whole collection, use `items`",
+        ));
+    }
+    let sort = sort.unwrap_or_default();
     if !sort.is_empty() && !bucket.info.sorted {
         return Err(unsorted_bucket_error(&bucket));
     }

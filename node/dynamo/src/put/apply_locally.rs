@@ -18,7 +18,7 @@ use quorate_wire::Limit;
 use super::{
     coordinator_state::{NextWriteStep, PreReadResult, WriteCoordinator},
     errors,
-    forward::CoordinatorCandidates,
+    forward::{ATTEMPT_TIMEOUT_DIVISOR, CoordinatorCandidates, is_caused_by_load},
 };
 use crate::get::PRE_READ_AGE_MAX;
 
@@ -49,8 +49,14 @@ impl LocalApplyPhase {
                 cx.out.notify_operation(coordinator.handle, LocalWorkResult::JobDone(rejected));
             }
         }
-        let can_forward = coordinator.request.is_some();
-        let timeout = if can_forward { SLOW_DISK_FAILOVER_TIMEOUT } else { PRE_READ_AGE_MAX };
+        let timeout = if coordinator.request.is_none() {
+            PRE_READ_AGE_MAX
+        } else if coordinator.write.needs_one_coordinator {
+            let share = coordinator.deadline.since(cx.now.mono) / ATTEMPT_TIMEOUT_DIVISOR;
+            share.clamp(SLOW_DISK_FAILOVER_TIMEOUT, PRE_READ_AGE_MAX)
+        } else {
+            SLOW_DISK_FAILOVER_TIMEOUT
+        };
         let cancel_at = Some(cx.now.mono + timeout);
         Some(Self { cancel_at })
     }
@@ -90,7 +96,10 @@ pub(super) fn on_rejected(
         return NextWriteStep::Read;
     }
     if let Rejection::Limit(limit) = *why {
-        if matches!(limit, Limit::ReplicaKeys | Limit::KeyQueue) && coordinator.request.is_some() {
+        if is_caused_by_load(limit)
+            && coordinator.request.is_some()
+            && !coordinator.write.needs_one_coordinator
+        {
             return on_slow_disk(cx, coordinator);
         }
         cx.out.emit_event(Event::Rejected { limit });
@@ -102,7 +111,8 @@ pub(super) fn on_rejected(
     if may_succeed_elsewhere && let Some(request) = coordinator.request.take() {
         return NextWriteStep::Forward(
             request,
-            alternative_coordinators(cx, coordinator).without_candidate(cx.cluster.me),
+            CoordinatorCandidates::for_eventual_write(cx, &coordinator.write)
+                .without_candidate(cx.cluster.me),
         );
     }
     NextWriteStep::Fail(errors::local_rejection_error(&coordinator.write, why))
@@ -112,16 +122,9 @@ fn on_slow_disk(cx: &Cx<'_>, coordinator: &mut WriteCoordinator) -> NextWriteSte
     match coordinator.request.take() {
         Some(request) => NextWriteStep::Forward(
             request,
-            alternative_coordinators(cx, coordinator).with_this_node_last(),
+            CoordinatorCandidates::for_eventual_write(cx, &coordinator.write).with_this_node_last(),
         ),
         // This write was forwarded, and its sender may have tried another coordinator by now.
         None => coordinator.restart_as_retry(),
     }
-}
-
-fn alternative_coordinators(
-    cx: &Cx<'_>,
-    WriteCoordinator { write, .. }: &WriteCoordinator,
-) -> CoordinatorCandidates {
-    CoordinatorCandidates::for_eventual_key(cx, write.record_key.clone(), write.sloppy)
 }

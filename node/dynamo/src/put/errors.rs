@@ -1,5 +1,6 @@
 //! Builds the errors that a failed write returns to its client.
 
+use quorate_model::versions::Precondition;
 use quorate_runtime::{cluster::hybrid_clock, context::Cx, replica::Rejection};
 use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit, Mode};
 
@@ -100,6 +101,19 @@ fn too_large_error(write: &EventualWrite, bytes: usize, bytes_max: usize) -> Err
     ErrorBody::new(code, message).not_applied().with_advice(advice)
 }
 
+fn precondition_error(write: &EventualWrite) -> ErrorBody {
+    let key = &write.record_key;
+    if write.precondition == Precondition::NoKnownValue {
+        let message =
+            format!("key {key} has a value, which a delete with an empty context cannot remove");
+        return ErrorBody::new(ErrorCode::Conflict, message)
+            .not_applied()
+            .with_advice("Omit the context, or read the key and use the new one");
+    }
+    ErrorBody::new(ErrorCode::Conflict, format!("the precondition does not hold for key {key}"))
+        .not_applied()
+}
+
 /// Returns the error for a write that the local replica rejected.
 pub(super) fn local_rejection_error(write: &EventualWrite, rejection: &Rejection) -> ErrorBody {
     let key = &write.record_key;
@@ -114,6 +128,12 @@ pub(super) fn local_rejection_error(write: &EventualWrite, rejection: &Rejection
             hybrid_clock::cluster_time_unknown_error()
         }
         Rejection::TooOld => retry_too_old_error(write),
+        Rejection::TooManySiblings(count) if write.bucket.info.mode == Mode::Document => {
+            let message = format!("a field of key {key} has {count} values (limit siblings_max)");
+            ErrorBody::new(ErrorCode::TooManySiblings, message)
+                .not_applied()
+                .with_advice("Read the document's conflicts, and patch the field with `resolve`")
+        }
         Rejection::TooManySiblings(count) => ErrorBody::new(
             ErrorCode::TooManySiblings,
             format!(
@@ -133,11 +153,7 @@ pub(super) fn local_rejection_error(write: &EventualWrite, rejection: &Rejection
         Rejection::RecordTooLarge { bytes, bytes_max } => {
             too_large_error(write, *bytes, *bytes_max)
         }
-        Rejection::PreconditionFailed => ErrorBody::new(
-            ErrorCode::Conflict,
-            format!("the precondition does not hold for key {key}"),
-        )
-        .not_applied(),
+        Rejection::PreconditionFailed => precondition_error(write),
         Rejection::Invalid(why) => {
             ErrorBody::new(ErrorCode::InvalidArgument, format!("key {key}: {why}")).not_applied()
         }
@@ -170,7 +186,7 @@ pub(super) fn local_rejection_error(write: &EventualWrite, rejection: &Rejection
         .with_cause(Cause::BehindContext),
         Rejection::Overtaken => ErrorBody::new(
             ErrorCode::Conflict,
-            format!("fields of key {key} that the context has seen have changed or expired"),
+            format!("the document in key {key} is deleted, has expired, or has changes that the context has not seen"),
         )
         .not_applied()
         .with_advice("Read the key again, and use the new context")

@@ -8,6 +8,9 @@
 //! and with the same operation id. The unresponsive replica may have applied the write, so later
 //! rejections no longer prove that nothing was applied.
 //!
+//! A second coordinator could let two conditional writes pass the same check. So these writes stay with the
+//! first replica while it is merely busy.
+//!
 //! With a sloppy quorum, the last resort is the next node on the ring, which coordinates as a fallback.
 //! It is not used if every replica has responded. The fallback may be able to reach replicas that the
 //! forwarding node cannot, so it tries them before coordinating the write itself. It never forwards to
@@ -33,7 +36,7 @@ use quorate_runtime::{
 };
 use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, UpdateKind, WriteRequest};
 
-use crate::put::timestamp_and_expiry::ASSUME_RETRY_AFTER_MS;
+use crate::{interface::validate::EventualWrite, put::timestamp_and_expiry::ASSUME_RETRY_AFTER_MS};
 
 /// The initial backoff after an attempt is rejected for a stale ring epoch. It doubles each time.
 const STALE_RING_BACKOFF_MIN: Duration = Duration::from_millis(5);
@@ -44,7 +47,7 @@ const CLIENT_DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(100);
 const WAIT_FOR_NEXT_RING_TIMEOUT: Duration = Duration::from_millis(500);
 /// A coordinator gets at most `1 / ATTEMPT_TIMEOUT_DIVISOR` of the remaining time before another one is
 /// asked.
-const ATTEMPT_TIMEOUT_DIVISOR: u32 = 5;
+pub(super) const ATTEMPT_TIMEOUT_DIVISOR: u32 = 5;
 /// The least time that a strong read waits for one proposer.
 const STRONG_READ_ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(80);
 /// The round trips allowed for a Paxos proposer, enough to lose a round or two.
@@ -79,40 +82,61 @@ pub struct CoordinatorCandidates {
     record_key: RecordKey,
     owners: Vec<NodeId>,
     fallbacks: FallbackCoordinatorPolicy,
-    /// True if the key is strongly consistent. The owner that was its last Paxos proposer is then asked
-    /// first.
-    is_strong: bool,
+    order: CoordinatorOrder,
     /// True if this node's disk is slow to read the key. The other owners are then asked first.
     is_local_disk_slow: bool,
 }
 
+/// Which owner is asked first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CoordinatorOrder {
+    Fastest,
+    /// The first in the preference list, on which all nodes agree.
+    Fixed,
+    /// For a strong key: its last Paxos proposer.
+    LastProposer,
+}
+
 impl CoordinatorCandidates {
-    /// Returns the owners of a key that is not strong, and its fallbacks if `sloppy`.
-    pub(crate) fn for_eventual_key(cx: &Cx<'_>, record_key: RecordKey, sloppy: bool) -> Self {
+    fn new(cx: &Cx<'_>, record_key: RecordKey, order: CoordinatorOrder) -> Self {
         Self {
             owners: cx.cluster.owners_serving_this_site(&record_key).into_vec(),
             record_key,
-            fallbacks: if sloppy {
-                FallbackCoordinatorPolicy::Reachable
-            } else {
-                FallbackCoordinatorPolicy::None
-            },
-            is_strong: false,
+            fallbacks: FallbackCoordinatorPolicy::None,
+            order,
             is_local_disk_slow: false,
         }
     }
 
+    /// Returns the owners of a key that is not strong, and its fallbacks if the write is sloppy.
+    pub(crate) fn for_eventual_write(cx: &Cx<'_>, write: &EventualWrite) -> Self {
+        let order = if write.needs_one_coordinator {
+            CoordinatorOrder::Fixed
+        } else {
+            CoordinatorOrder::Fastest
+        };
+        let mut candidates = Self::new(cx, write.record_key.clone(), order);
+        if write.sloppy {
+            candidates.fallbacks = FallbackCoordinatorPolicy::Reachable;
+        }
+        candidates
+    }
+
     /// Returns the candidates for a write that this node received as a fallback: the owners, then this node.
-    pub(crate) fn owners_then_this_node(cx: &Cx<'_>, record_key: RecordKey) -> Self {
+    pub(crate) fn owners_then_this_node(cx: &Cx<'_>, write: &EventualWrite) -> Self {
         Self {
             fallbacks: FallbackCoordinatorPolicy::ThisNode,
-            ..Self::for_eventual_key(cx, record_key, false)
+            ..Self::for_eventual_write(cx, write)
         }
     }
 
     /// Returns the owners of a strong key.
     pub fn for_strong_key(cx: &Cx<'_>, record_key: RecordKey) -> Self {
-        Self { is_strong: true, ..Self::for_eventual_key(cx, record_key, false) }
+        Self::new(cx, record_key, CoordinatorOrder::LastProposer)
+    }
+
+    fn is_strong(&self) -> bool {
+        self.order == CoordinatorOrder::LastProposer
     }
 
     /// Makes this node the last choice among the owners.
@@ -150,6 +174,10 @@ pub struct ForwardOp {
     /// The error to return at `retry_at`, unless a new ring provides another coordinator by then.
     deferred_response: Option<Response>,
     retry_at: Instant,
+    /// When the wait that ends at `retry_at` began.
+    waiting_since: Instant,
+    /// Up to this time, a write with a fixed coordinator waits for one that is slow but not silent.
+    patient_until: Instant,
     stale_epoch_backoff: ResendTimer,
     /// The deadline given to coordinators. It precedes `deadline` so that their errors, which name the failed
     /// replicas, arrive in time.
@@ -180,6 +208,8 @@ impl ForwardOp {
             rejected_by: Vec::new(),
             deferred_response: None,
             retry_at: deadline,
+            waiting_since: cx.now.mono,
+            patient_until: cx.now.mono + left / ATTEMPT_TIMEOUT_DIVISOR,
             stale_epoch_backoff: ResendTimer::new(STALE_RING_BACKOFF_MIN)
                 .with_max_pause(STALE_RING_BACKOFF_MAX),
             coordinator_deadline: cx.now.mono + left.saturating_sub(margin),
@@ -233,8 +263,22 @@ impl ForwardOp {
         let id = self.next_id;
         self.next_id = id.next_round_id();
         self.attempts.push((id, node));
-        self.retry_at = cx.now.mono + self.attempt_timeout(cx, node);
+        self.wait_for(cx, node);
         id
+    }
+
+    fn wait_for(&mut self, cx: &Cx<'_>, node: NodeId) {
+        self.waiting_since = cx.now.mono;
+        self.retry_at = cx.now.mono + self.attempt_timeout(cx, node);
+    }
+
+    /// Returns the key's fixed coordinator if it has not responded to the write, but has sent other messages.
+    fn busy_coordinator(&self, cx: &Cx<'_>) -> Option<NodeId> {
+        let &(_, node) = self.attempts.last()?;
+        (self.coordinators.order == CoordinatorOrder::Fixed
+            && cx.now.mono < self.patient_until
+            && cx.cluster.heartbeats.has_heard_since(node, self.waiting_since))
+        .then_some(node)
     }
 
     /// Sends the write to the next coordinator. False if there is none.
@@ -268,7 +312,7 @@ impl ForwardOp {
         };
         let replicas = &self.coordinators.owners;
         let mut order = cx.reachable_by_latency(replicas);
-        if self.coordinators.is_strong {
+        if self.coordinators.is_strong() {
             order.sort_by_key(|node| self.paxos_proposer_preference(cx, *node));
             // Other nodes evidently still use an active proposer, and a second one would compete with it.
             let active = cx.active_proposer(&self.coordinators.record_key);
@@ -277,6 +321,9 @@ impl ForwardOp {
             if let Some(home) = cx.cluster.site_with_owner_majority(replicas) {
                 order.sort_by_key(|node| cx.cluster.site_of(*node) != home);
             }
+        }
+        if self.coordinators.order == CoordinatorOrder::Fixed {
+            order.sort_by_key(|node| replicas.iter().position(|owner| owner == node));
         }
         if self.coordinators.is_local_disk_slow {
             order.sort_by_key(|node| *node == cx.cluster.me);
@@ -324,7 +371,7 @@ impl ForwardOp {
     /// which it is no longer an owner. This node will then soon learn the new owners.
     fn owner_may_have_newer_ring(&self, cx: &Cx<'_>, node: NodeId) -> bool {
         let next_owners = cx.cluster.extra_write_ring_owners(&self.coordinators.record_key);
-        self.coordinators.is_strong
+        self.coordinators.is_strong()
             && self.rejected_by.last() == Some(&node)
             && cx.cluster.config.phase == Phase::Moving
             && !next_owners.is_empty()
@@ -344,7 +391,7 @@ impl ForwardOp {
             + Duration::from_millis(50)
             + transfer_time_allowance(value_bytes);
         let share = self.deadline.since(cx.now.mono) / ATTEMPT_TIMEOUT_DIVISOR;
-        if self.coordinators.is_strong {
+        if self.coordinators.is_strong() {
             // A Paxos proposer may have to wait for competing proposers, so give it more time. The
             // minimum exceeds `ASSUME_RETRY_AFTER_MS`: if the first request arrives after the second was
             // sent, it is then old enough to be treated as a retry.
@@ -368,7 +415,7 @@ impl ForwardOp {
             let turns = u32::try_from(self.attempts.len()).unwrap_or(u32::MAX);
             return rpc_timeout.saturating_mul(turns);
         }
-        if self.coordinators.is_strong {
+        if self.coordinators.is_strong() {
             return rpc_timeout;
         }
         rpc_timeout.min(share.max(cx.limits.replica_timeout_min))
@@ -442,7 +489,7 @@ impl ForwardOp {
     ) -> StepOutcome {
         let attempt = (id, from);
         let has_time = cx.now.mono < self.coordinator_deadline;
-        if self.coordinators.is_strong
+        if self.coordinators.is_strong()
             && matches!(&response, Response::Error(error) if is_value_dependent_error(error.code))
             && self.attempts.last() != Some(&attempt)
         {
@@ -455,6 +502,8 @@ impl ForwardOp {
                 error.code,
                 ErrorCode::Overloaded | ErrorCode::Unavailable | ErrorCode::CounterFull
             )
+            && !(self.coordinators.order == CoordinatorOrder::Fixed
+                && error.limit.is_some_and(is_caused_by_load))
         {
             self.attempts.retain(|tried| *tried != attempt);
             self.rejected_by.push(from);
@@ -470,7 +519,7 @@ impl ForwardOp {
                 return self.fail_if_coordinators_lost(cx);
             }
         }
-        if self.coordinators.is_strong
+        if self.coordinators.is_strong()
             && let Response::Error(error) = &response
             && (error.code, &error.limit) == (ErrorCode::UnknownOutcome, &None)
         {
@@ -523,8 +572,12 @@ impl ForwardOp {
         if self.deadline <= now {
             return cx.finish_with_error(self.origin, self.timeout_error(cx));
         }
-        if self.retry_at <= now && !(has_time && self.try_next_coordinator(cx)) {
-            self.retry_at = self.deadline;
+        if self.retry_at <= now {
+            if let Some(node) = self.busy_coordinator(cx) {
+                self.wait_for(cx, node);
+            } else if !(has_time && self.try_next_coordinator(cx)) {
+                self.retry_at = self.deadline;
+            }
         }
         self.next_wakeup()
     }
@@ -577,7 +630,7 @@ impl ForwardOp {
     /// Looks up the owners again after a ring change.
     fn on_config_changed(&mut self, cx: &Cx<'_>) -> StepOutcome {
         if let Ok(bucket) = cx.cluster.catalogue.find(&self.write.bucket) {
-            let record_key = cx.cluster.record_key(&bucket, &self.write.key, &self.write.sort);
+            let record_key = cx.cluster.record_key(&bucket, &self.write.key, self.write.sort_key());
             self.coordinators.owners = cx.cluster.owners_serving_this_site(&record_key).into_vec();
         }
         self.stale_epoch_backoff.reset();
@@ -586,6 +639,11 @@ impl ForwardOp {
         }
         self.next_wakeup()
     }
+}
+
+/// True if a coordinator that reaches this limit is only busy.
+pub(super) const fn is_caused_by_load(limit: Limit) -> bool {
+    matches!(limit, Limit::KeyQueue | Limit::ReplicaKeys)
 }
 
 /// True for the errors with which a strong write is rejected because of the key's current value.
@@ -615,7 +673,7 @@ impl Operation for ForwardOp {
         }
         OperationFlags {
             is_forwarded: self.was_received_as_fallback()
-                || (self.coordinators.is_strong && matches!(self.origin, Origin::Peer { .. })),
+                || (self.coordinators.is_strong() && matches!(self.origin, Origin::Peer { .. })),
             ..OperationFlags::default()
         }
     }

@@ -49,10 +49,10 @@ pub(super) fn plan_pre_read(coordinator: &WriteCoordinator) -> PreReadRequiremen
     let write = &coordinator.write;
     let bucket = &write.bucket.info;
     let rule = write.effect.coordination_rules().pre_read;
-    let is_conditional = write.precondition != Precondition::None;
+    let is_conditional = write.precondition.needs_quorum_read();
     let mode = mode_read_needs(rule, coordinator);
     let is_required = is_conditional || mode.is_required;
-    let uses_value = is_conditional || mode.uses_value;
+    let uses_value = write.precondition != Precondition::None || mode.uses_value;
     if !(is_required || uses_value || write.timing.retry.may_be_retry() || coordinator.needs_read) {
         return PreReadRequirement::Skip;
     }

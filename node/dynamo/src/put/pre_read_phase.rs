@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_gossip::Instant;
-use quorate_model::versions::{Precondition, mode::ReadBeforeWriteRule};
+use quorate_model::versions::mode::ReadBeforeWriteRule;
 use quorate_runtime::{
     context::Cx,
     effect::internal_message::{LocalWorkResult, ReadOutcome},
@@ -151,7 +151,7 @@ impl WritePreparation {
 
 /// True if the key's state is lost on all replicas, and this write does not depend on it.
 fn may_overwrite_lost_key(cx: &Cx<'_>, write: &EventualWrite) -> bool {
-    write.precondition == Precondition::None
+    !write.precondition.needs_quorum_read()
         && !matches!(write.effect.coordination_rules().pre_read, ReadBeforeWriteRule::Always)
         && cx.replica.is_key_unrecoverable(&write.record_key)
 }

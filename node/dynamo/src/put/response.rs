@@ -3,15 +3,21 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_model::versions::{
-    Dot, HlcTimestamp, NewActorReason, OpId, VersionSet, counter::IncrementAckState,
-    mode::WriteEffect,
+use quorate_model::{
+    format_gate::PARTIAL_CONTEXTS,
+    versions::{
+        Context, Dot, HlcTimestamp, NewActorReason, OpId, VersionSet, counter::IncrementAckState,
+        mode::WriteEffect,
+    },
 };
 use quorate_runtime::{context::Cx, effect::observability_event::Event, replica::StoredRecord};
 use quorate_wire::WriteReply;
 
 use super::{coordinator_state::WriteCoordinator, replicate::Acks};
-use crate::interface::{client_version::to_version_with_conflicts, validate::EventualWrite};
+use crate::interface::{
+    client_version::{oldest_first, to_version_with_conflicts},
+    validate::EventualWrite,
+};
 
 /// The result of applying a write to the local record.
 #[derive(Debug)]
@@ -74,13 +80,14 @@ impl AppliedWrite {
         let siblings = siblings.filter(|_| !matches!(write.effect, WriteEffect::Restore(_)));
         let primaries = quorum.count_primary_votes(|node| acks.has_replica_ack(node));
         let number = version_set.mode_behavior().numeric_value().or(self.changes);
-        WriteReply {
-            context: cluster.context_key.encode_with_mac(cluster.id, &write.record_key, &context),
-            siblings: siblings
-                .map(|(dot, s)| {
-                    to_version_with_conflicts(&version_set, dot, s, Some(dot) != self.dot)
-                })
-                .collect(),
+        let seal = |context: &Context| {
+            cluster.context_key.encode_with_mac(cluster.id, &write.record_key, context)
+        };
+        let mut reply = WriteReply {
+            context: seal(&context),
+            siblings: oldest_first(siblings, |dot, sibling| {
+                to_version_with_conflicts(&version_set, dot, sibling, Some(dot) != self.dot)
+            }),
             durable_on: cluster.member_names(acks.durable_nodes()),
             stored_on: cluster.member_names(acks.acknowledging_nodes()),
             primaries: u8::try_from(primaries).unwrap_or(u8::MAX),
@@ -89,9 +96,19 @@ impl AppliedWrite {
             time_ms: now_ms,
             version: None,
             unread_context: None,
+            own_context: None,
             resent: write.timing.retry.is_resent(),
             number: number.or_else(|| write.effect.coordination_rules().default_numeric_value),
+        };
+        if reply.lists_other_values()
+            && PARTIAL_CONTEXTS.is_enabled_at_version(cluster.cluster_format_version())
+        {
+            let (mode, sent) = (version_set.mode_behavior(), (&write.effect, write.value.as_ref()));
+            let own = mode.context_of_writer(context, write.op, &write.context, sent);
+            reply.own_context =
+                Some(if own.is_partial { seal(&own) } else { reply.context.clone() });
         }
+        reply
     }
 
     /// Records that the write has met its quorum.

@@ -1,7 +1,11 @@
 //! Decides which node coordinates a write: this one, if it owns the key or substitutes for an owner, or else
 //! a node to which it forwards the write.
+//!
+//! Any owner can coordinate an ordinary put. Conditional writes and deletes go to the first reachable owner,
+//! so that two of them can pass the same check only if that node is down or silent.
 
 use quorate_gossip::Instant;
+use quorate_model::storage::RecordKey;
 use quorate_ring::NodeId;
 use quorate_runtime::{
     context::{Cx, Origin},
@@ -34,8 +38,8 @@ pub fn coordinate_or_forward(
         (Some(CoordinatorRole::FallbackFor(_)), Origin::Peer { node, .. })
             if should_try_owners_first(cx, &write, node) =>
         {
-            let coordinators = CoordinatorCandidates::owners_then_this_node(cx, write.record_key)
-                .without_candidate(node);
+            let coordinators =
+                CoordinatorCandidates::owners_then_this_node(cx, &write).without_candidate(node);
             let op = ForwardOp::new(cx, handle, origin, *original, coordinators, deadline);
             operations.register(handle, op.start(cx)?);
             return Ok(());
@@ -48,8 +52,7 @@ pub fn coordinate_or_forward(
             return Ok(());
         }
         (None, Origin::Client { .. } | Origin::Query { .. }) => {
-            let coordinators =
-                CoordinatorCandidates::for_eventual_key(cx, write.record_key, write.sloppy);
+            let coordinators = CoordinatorCandidates::for_eventual_write(cx, &write);
             let op = ForwardOp::new(cx, handle, origin, *original, coordinators, deadline);
             operations.register(handle, op.start(cx)?);
             return Ok(());
@@ -58,6 +61,12 @@ pub fn coordinate_or_forward(
     let coordinator = WriteCoordinator::new(cx, handle, origin, write, original, role, deadline)?;
     operations.register(handle, put::start(cx, coordinator)?);
     Ok(())
+}
+
+/// True if this node coordinates the key's conditional writes and deletes.
+pub fn is_first_reachable_owner(cx: &Cx<'_>, key: &RecordKey) -> bool {
+    let owners = cx.cluster.owners_serving_this_site(key);
+    owners.iter().find(|owner| cx.cluster.can_reach(**owner)) == Some(&cx.cluster.me)
 }
 
 /// True if this fallback should try forwarding to the owners before coordinating the write itself. An owner
@@ -92,7 +101,12 @@ fn coordinator_role(
             let is_other = |node: &NodeId| *node != me && cluster.can_reach(*node);
             let forwards = (is_disk_low || write.timing.lacks_cluster_time())
                 && (owners.iter().any(is_other) || fallbacks().iter().any(is_other));
-            (owners.contains(&me) && !forwards).then_some(CoordinatorRole::Owner)
+            let is_eligible = if write.needs_one_coordinator {
+                is_first_reachable_owner(cx, &write.record_key)
+            } else {
+                owners.contains(&me)
+            };
+            (is_eligible && !forwards).then_some(CoordinatorRole::Owner)
         }
         WriteSource::Forwarded { .. } if owners.contains(&me) => Some(CoordinatorRole::Owner),
         WriteSource::Forwarded { is_fallback }

@@ -100,12 +100,10 @@ impl WriteTimestamps {
         } else {
             RetryStatus::No
         };
-        // A write without any time counts as new, unless it may be a retry and applying it twice would give a
-        // wrong result. A duplicate sibling is harmless.
+        // A write without any time counts as new, unless it is marked as a retry.
         let may_be_old = match bucket.mode_rules().retries {
             RetryHandling::NeverApplied => retry.may_be_retry(),
-            RetryHandling::Subtracted => retry.is_resent(),
-            RetryHandling::Merged => false,
+            RetryHandling::Subtracted | RetryHandling::Merged => retry.is_resent(),
         };
         let sent_ms = in_id_ms.or(explicit_ms);
 

@@ -53,6 +53,16 @@ pub fn merge_patch(target: &mut Object, patch: &Object) {
     }
 }
 
+/// True if a merge patch removes fields, and sets none. Such a patch does not create a missing document.
+#[must_use]
+pub fn only_removes(patch: &Object) -> bool {
+    !patch.is_empty()
+        && patch.values().all(|change| match change {
+            Json::Leaf(_) => change.is_null(),
+            Json::Object(changes) => only_removes(changes),
+        })
+}
+
 /// Counts the fields at all levels, except within arrays.
 #[must_use]
 pub fn count_fields(object: &Object) -> usize {

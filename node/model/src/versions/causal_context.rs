@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     codec::{self, Malformed, Reader},
-    dot::OpId,
+    dot::{Dot, OpId},
     hlc_timestamp::HlcTimestamp,
     mode::{
         counter::state::{CompactionRound, CounterCausalContext, Tally},
@@ -31,6 +31,8 @@ use crate::key::RecordKey;
 pub const CONTEXT_OP_IDS_MAX: usize = 128;
 
 const FORMAT_VERSION: u8 = 1;
+/// The same layout, for a [partial](Context::is_partial) context.
+const PARTIAL_FORMAT_VERSION: u8 = 2;
 
 const MAC_BYTES: usize = 16;
 const OP_ID_BYTES: usize = 24;
@@ -52,6 +54,9 @@ pub struct Context {
     /// A hash of the values that were read; zero if there were none. Long polls compare it to detect expiry,
     /// which does not change the version vector.
     pub values_hash: u32,
+    /// True if `vector` also covers values that the holder has not seen, because it has only written the key.
+    /// The vector then serves for reads, and `seen_ops` or `field_hashes` say what a write may replace.
+    pub is_partial: bool,
 }
 
 /// Why a node rejected the causal context that a client sent.
@@ -61,7 +66,7 @@ pub enum InvalidContextError {
     #[error("the context belongs to another key")]
     OtherKey,
     /// This release does not know the context's format version.
-    #[error("the context has format {0}; this release supports {FORMAT_VERSION}")]
+    #[error("the context has format {0}; this release supports up to {PARTIAL_FORMAT_VERSION}")]
     UnknownFormat(u8),
     /// This cluster did not issue the context for this bucket and key, or it was changed since.
     #[error("the context is corrupt, forged, or from another cluster or bucket")]
@@ -84,6 +89,28 @@ impl Context {
     #[must_use]
     pub fn with_timestamp(self, timestamp: Option<HlcTimestamp>) -> Self {
         Self { timestamp, ..self }
+    }
+
+    /// Marks the context as [partial](Self::is_partial).
+    #[must_use]
+    pub(super) fn into_partial(self) -> Self {
+        // A long poll must find that the key has other values than the holder knows.
+        let values_hash = nonzero_hash32(&[], self.values_hash.into());
+        Self { is_partial: true, values_hash, ..self }
+    }
+
+    /// Returns the context that a write applies: a partial one replaces siblings only by their operation ids.
+    #[must_use]
+    pub fn for_write(mut self) -> Self {
+        if self.is_partial && !self.seen_ops.is_empty() {
+            self.vector = VersionVector::new();
+        }
+        self
+    }
+
+    /// True if a write with this context replaces the version that `op` wrote under `dot`.
+    pub(super) fn covers_version(&self, dot: Dot, op: OpId) -> bool {
+        self.vector.covers(dot) || self.seen_ops.binary_search(&op).is_ok()
     }
 
     /// True if the writer had read nothing.
@@ -130,7 +157,7 @@ impl ContextMacKey {
         let timestamp_bytes = context.timestamp.map_or(0, |_| 8);
         let bytes = 1 + 8 + vector_bytes + ops_bytes + timestamp_bytes + MAC_BYTES;
         let mut out = BytesMut::with_capacity(bytes);
-        out.put_u8(FORMAT_VERSION);
+        out.put_u8(if context.is_partial { PARTIAL_FORMAT_VERSION } else { FORMAT_VERSION });
         out.put_u32_le(nonzero_hash32(&key.key, 0));
         out.put_u32_le(context.values_hash);
         codec::put_version_vector(&mut out, &context.vector);
@@ -173,11 +200,12 @@ impl ContextMacKey {
         let (body, mac) =
             sealed.split_last_chunk::<MAC_BYTES>().ok_or(InvalidContextError::NotAuthentic)?;
         let mut reader = Reader::new(body);
-        match reader.read_byte() {
-            Ok(FORMAT_VERSION) => {}
+        let is_partial = match reader.read_byte() {
+            Ok(FORMAT_VERSION) => false,
+            Ok(PARTIAL_FORMAT_VERSION) => true,
             Ok(other) => return Err(InvalidContextError::UnknownFormat(other)),
             Err(Malformed) => return Err(InvalidContextError::NotAuthentic),
-        }
+        };
         if !constant_time_eq(&self.mac(cluster, key, body), mac) {
             // The MAC is wrong, so the context is rejected in any case. The unauthenticated hash of the
             // key only selects the more helpful error.
@@ -189,7 +217,8 @@ impl ContextMacKey {
                 Ok(_) | Err(Malformed) => Err(InvalidContextError::NotAuthentic),
             };
         }
-        decode_context_body(reader).map_err(|Malformed| InvalidContextError::NotAuthentic)
+        decode_context_body(reader, is_partial)
+            .map_err(|Malformed| InvalidContextError::NotAuthentic)
     }
 
     fn mac(&self, cluster: u128, key: &RecordKey, body: &[u8]) -> [u8; MAC_BYTES] {
@@ -208,7 +237,7 @@ pub(super) fn nonzero_hash32(bytes: &[u8], seed: u64) -> u32 {
     u32::try_from(xxh3_64_with_seed(bytes, seed) >> 32).unwrap_or_default().max(1)
 }
 
-fn decode_context_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
+fn decode_context_body(mut reader: Reader<'_>, is_partial: bool) -> Result<Context, Malformed> {
     reader.read_array::<4>()?;
     let values_hash = u32::from_le_bytes(reader.read_array()?);
     let vector = reader.read_version_vector()?;
@@ -237,6 +266,7 @@ fn decode_context_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
         counter,
         field_hashes: fields.unwrap_or_default(),
         values_hash,
+        is_partial,
     })
 }
 

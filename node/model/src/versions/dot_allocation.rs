@@ -287,9 +287,7 @@ impl VersionSet {
         let context = &write.context;
         self.recent_ops.evict_expired(write.op_id_clock_ms());
         let at_ms = self.recent_ops.timestamp_for_superseded_ops(write.written_at_ms, write.now_ms);
-        let seen = |(dot, sibling): &mut (Dot, Sibling)| {
-            context.vector.covers(*dot) || context.seen_ops.binary_search(&sibling.op).is_ok()
-        };
+        let seen = |(dot, sibling): &mut (Dot, Sibling)| context.covers_version(*dot, sibling.op);
         let replaced = self.siblings.extract_if(.., seen);
         let gone: SupersededOps =
             replaced.map(|(_, gone)| superseded_op_entry(&gone, at_ms)).collect();

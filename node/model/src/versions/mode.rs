@@ -38,6 +38,7 @@ pub use self::interface::{
 };
 use self::interface::{RecordModeBehavior, WriteCoordinationRules};
 use super::{
+    causal_context::Context,
     dot::{Actor, Dot},
     hlc_timestamp::HlcTimestamp,
     version_set::{ModeState, VersionSet},
@@ -71,6 +72,11 @@ impl WriteEffect {
             | Self::DeleteCounter
             | Self::Restore(_) => false,
         }
+    }
+
+    /// True if the write could bring back a part of a document that is deleted at the same time.
+    pub const fn depends_on_document(&self, context: &Context) -> bool {
+        matches!(self, Self::EditDocument(edit) if context.values_hash != 0 || edit.removes_without_context)
     }
 
     /// Returns the rules that a coordinator must follow for this kind of write.

@@ -32,6 +32,17 @@ pub enum Precondition {
     Match,
     /// The key must have no live value.
     Absent,
+    /// The key must have a live value.
+    Exists,
+    /// For a delete that would remove nothing: the coordinator must know of no live value.
+    NoKnownValue,
+}
+
+impl Precondition {
+    /// True if the write fails unless a quorum has been read.
+    pub const fn needs_quorum_read(&self) -> bool {
+        matches!(self, Self::Match | Self::Absent | Self::Exists)
+    }
 }
 
 impl WriteConstraints {
@@ -61,8 +72,8 @@ impl WriteConstraints {
         }
         let Some(local) = local else {
             return match self.precondition {
-                Precondition::Match => Err(Rejection::PreconditionFailed),
-                Precondition::None | Precondition::Absent => Ok(()),
+                Precondition::Match | Precondition::Exists => Err(Rejection::PreconditionFailed),
+                Precondition::None | Precondition::Absent | Precondition::NoKnownValue => Ok(()),
             };
         };
         check_growth(local)?;
@@ -74,7 +85,8 @@ impl WriteConstraints {
         let holds = match self.precondition {
             Precondition::None => true,
             Precondition::Match => local.passes_if_match(&write.context, write.now_ms),
-            Precondition::Absent => !live,
+            Precondition::Absent | Precondition::NoKnownValue => !live,
+            Precondition::Exists => live,
         };
         if holds {
             Ok(())
@@ -128,7 +140,8 @@ pub enum Rejection {
     CounterFull,
     /// The write's context covers versions that this replica has not received yet.
     BehindContext,
-    /// A document has changed or expired since it was read, so that a put cannot be merged into it.
+    /// A document has changed, expired or been deleted since it was read, so that the write cannot be merged
+    /// into it.
     Overtaken,
     /// The context of a counter delete was read before the last vote on a counter compaction.
     OutdatedContext,

@@ -72,6 +72,8 @@ struct IdBaseline {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct PeerHeartbeatState {
+    /// When the peer's last message of any kind arrived.
+    heard_at: Option<Instant>,
     /// Heartbeats sent since the peer's last response.
     missed: u32,
     /// When a message from this unreachable peer last prompted an extra heartbeat to it.
@@ -217,6 +219,11 @@ impl Heartbeats {
     /// False if the peer has stopped responding to this node.
     pub(crate) fn is_peer_reachable(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_none_or(|peer| !peer.is_unreachable())
+    }
+
+    /// True if a message from the peer has arrived after `since`.
+    pub fn has_heard_since(&self, node: NodeId, since: Instant) -> bool {
+        self.peers.get(&node).is_some_and(|peer| Some(since) < peer.heard_at)
     }
 
     /// Sets this node's address for a client protocol. A change is sent to the peers immediately.
@@ -445,6 +452,7 @@ impl Heartbeats {
         let Some(peer) = self.peers.get_mut(&from) else {
             return;
         };
+        peer.heard_at = Some(now);
         let is_reachable = match message {
             // Responses to requests count too: a busy link may drop heartbeat datagrams while its streams
             // still work.

@@ -90,7 +90,7 @@ fn payload_bytes(message: &Message) -> Option<usize> {
         Message::Replicated { .. } | Message::StrongVoted { .. } => 0,
         Message::Forward(request) => {
             let write = &request.write;
-            write.key.len() + write.sort.len() + len(&write.value) + len(&write.context)
+            write.key.len() + write.sort_key().len() + len(&write.value) + len(&write.context)
         }
         Message::Forwarded { response, .. } => {
             let Response::Written(reply) = &**response else {

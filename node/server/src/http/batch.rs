@@ -119,6 +119,10 @@ struct BatchOperation {
     #[serde(default)]
     if_absent: bool,
     #[serde(default)]
+    if_exists: bool,
+    #[serde(default)]
+    resolve: bool,
+    #[serde(default)]
     blind: bool,
     op_id: Option<String>,
     #[serde(default)]
@@ -164,6 +168,8 @@ impl BatchOperation {
             ("if_match", self.if_match.is_some()),
             ("if_version", self.if_version.is_some()),
             ("if_absent", self.if_absent),
+            ("if_exists", self.if_exists),
+            ("resolve", self.resolve),
             ("op_id", self.op_id.is_some()),
             ("retry", self.retry),
         ];
@@ -171,7 +177,7 @@ impl BatchOperation {
         Ok(GetRequest {
             bucket: self.bucket.clone(),
             key: name.key,
-            sort: name.sort,
+            sort: self.has_sort().then_some(name.sort),
             r: self.r,
             pr: self.pr,
             sites: self.parse_sites()?,
@@ -192,6 +198,7 @@ impl BatchOperation {
             kind,
             bucket: &self.bucket,
             name,
+            has_sort: self.has_sort(),
             value: decode_text_or_base64(
                 "value",
                 self.value.as_deref(),
@@ -206,9 +213,12 @@ impl BatchOperation {
                 context: self.context.as_deref(),
                 if_match: self.if_match.as_deref(),
                 if_absent: self.if_absent,
+                if_exists: self.if_exists,
+                is_edit: false,
                 if_version: self.if_version,
             },
             blind: self.blind,
+            resolve: self.resolve,
             op_id: self.op_id.as_deref(),
             retry: self.retry,
             w: self.w,
@@ -217,6 +227,10 @@ impl BatchOperation {
             sloppy: self.sloppy,
             timeout_ms,
         })
+    }
+
+    const fn has_sort(&self) -> bool {
+        self.sort.is_some() || self.sort_base64.is_some()
     }
 
     fn parse_sites(&self) -> Result<Option<quorate_wire::Sites>, ErrorBody> {

@@ -247,7 +247,7 @@ pub(super) async fn explain_key_replicas(
     let explain = quorate_wire::Request::Explain(ExplainRequest {
         bucket: target.bucket.clone(),
         key: key.key.clone(),
-        sort: key.sort.clone(),
+        sort: target.sort.clone(),
         timeout_ms: TIMEOUT_MS,
     });
     let principal = web.principal_from_token(request.headers())?;

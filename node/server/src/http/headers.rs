@@ -19,6 +19,8 @@ pub(super) const CAUSAL_CONTEXT: HeaderName = HeaderName::from_static("x-quorate
 pub(super) const OP_ID: HeaderName = HeaderName::from_static("x-quorate-op-id");
 /// Marks a put's `ttl` as copied from a read. A header, because older nodes reject unknown parameters.
 pub(super) const KEEP_TTL: HeaderName = HeaderName::from_static("x-quorate-keep-ttl");
+/// Makes the put of a document fail if a field that it changes has been changed since its context was read.
+pub(super) const EDIT: HeaderName = HeaderName::from_static("x-quorate-edit");
 /// Marks a write that took several attempts, so that the client library does not reuse its writer id.
 pub(super) const WRITE_RESENT: HeaderName = HeaderName::from_static("x-quorate-resent");
 /// The cluster time in Unix milliseconds, which client libraries embed in operation ids.

@@ -150,7 +150,7 @@ fn build_get_request(
     Ok(GetRequest {
         bucket: target.bucket.clone(),
         key: name.key,
-        sort: name.sort,
+        sort: target.sort.clone(),
         r: query.r,
         pr: query.pr,
         sites: parse_sites(query.sites.as_deref())?,

@@ -24,7 +24,7 @@ pub(super) struct KeyPath {
     pub(super) bucket: String,
     pub(super) key: Option<Bytes>,
     /// The parameter `sort`.
-    sort: Bytes,
+    pub(super) sort: Option<Bytes>,
 }
 
 impl KeyPath {
@@ -52,13 +52,14 @@ impl KeyPath {
             bucket: bucket
                 .map_err(|_| HttpError::bad_request("a bucket name must be valid UTF-8"))?,
             key,
-            sort: param_bytes_or_empty(uri, "sort")?,
+            sort: query_param_bytes(uri, "sort")?,
         })
     }
 
     /// Returns the key and the sort key, or an error if the path names only a bucket.
     pub(super) fn require_key(&self) -> Result<Name, HttpError> {
-        let name = self.key.clone().map(|key| Name::new(key, self.sort.clone()));
+        let name =
+            self.key.clone().map(|key| Name::new(key, self.sort.clone().unwrap_or_default()));
         name.ok_or_else(|| HttpError::bad_request("this request needs a key: /kv/BUCKET/KEY"))
     }
 }

@@ -17,8 +17,9 @@ use serde::{Deserialize, de::IgnoredAny};
 use super::{
     error::HttpError,
     headers::{
-        ACCEPT_PATCH, CAUSAL_CONTEXT, KEEP_TTL, MERGE_PATCH_CONTENT_TYPE, OP_ID, WRITE_RESENT,
-        parse_etag, set, set_context, set_sibling_and_conflict_counts, set_strong_key_version,
+        ACCEPT_PATCH, CAUSAL_CONTEXT, EDIT, KEEP_TTL, MERGE_PATCH_CONTENT_TYPE, OP_ID,
+        WRITE_RESENT, parse_etag, set, set_context, set_sibling_and_conflict_counts,
+        set_strong_key_version,
     },
     reject_unused_input,
     request_body::{receive, yield_to_detect_disconnect},
@@ -54,13 +55,16 @@ pub(super) struct WriteQuery {
     sites: Option<String>,
     /// Whether fallbacks may replace primaries that are down.
     sloppy: Option<bool>,
-    /// The time to live, such as `30m`; `0` means no expiry.
+    /// The time to live, such as `30m`; `never` means no expiry.
     ttl: Option<String>,
     /// How long the request may take, such as `250ms`; `5s` by default.
     timeout: Option<String>,
     /// True if a delete without a context must not read the key first. Not with siblings or counters.
     #[serde(default)]
     blind: bool,
+    /// True if a patch with a context also replaces the conflicts that were read, in the fields that it names.
+    #[serde(default)]
+    resolve: bool,
     op: Option<WriteKind>,
     /// The amount that an increment adds.
     by: Option<i64>,
@@ -90,20 +94,16 @@ pub(super) async fn handle_write(
         kind,
         bucket: &target.bucket,
         name: target.require_key()?,
+        has_sort: target.sort.is_some(),
         value: None,
         value_field_name: "body",
         content_type: None,
         by: query.by,
         ttl: query.ttl.as_deref(),
-        keeps_ttl: match header_text(headers, &KEEP_TTL)? {
-            None => false,
-            Some("true") => true,
-            Some(_) => {
-                return Err(HttpError::bad_request("X-Quorate-Keep-Ttl must be true, or omitted"));
-            }
-        },
+        keeps_ttl: header_flag(headers, &KEEP_TTL)?,
         precondition: parse_precondition(headers, query.if_version)?,
         blind: query.blind,
+        resolve: query.resolve,
         op_id: header_text(headers, &OP_ID)?,
         retry: query.retry,
         w: query.w,
@@ -164,14 +164,26 @@ fn header_text<'a>(
     value.map_err(|_| HttpError::bad_request(format!("the header {name} is not text")))
 }
 
+fn header_flag(headers: &HeaderMap, name: &HeaderName) -> Result<bool, HttpError> {
+    match header_text(headers, name)? {
+        None => Ok(false),
+        Some("true") => Ok(true),
+        Some(_) => {
+            Err(HttpError::bad_request(format!("the header {name} must be true, or omitted")))
+        }
+    }
+}
+
 fn parse_precondition(
     headers: &HeaderMap,
     if_version: Option<u64>,
 ) -> Result<Precondition<'_>, HttpError> {
-    let bad_tag =
-        || HttpError::bad_request("If-Match must be one quoted entity tag, as returned in ETag");
-    let if_match =
-        header_text(headers, &header::IF_MATCH)?.map(|tag| parse_etag(tag).ok_or_else(bad_tag));
+    let bad_tag = || {
+        HttpError::bad_request("If-Match must be * or one quoted entity tag, as returned in ETag")
+    };
+    let if_match = header_text(headers, &header::IF_MATCH)?;
+    let if_exists = if_match == Some("*");
+    let if_match = if_match.filter(|_| !if_exists).map(|tag| parse_etag(tag).ok_or_else(bad_tag));
     let if_absent = match header_text(headers, &header::IF_NONE_MATCH)? {
         None => false,
         Some("*") => true,
@@ -181,6 +193,8 @@ fn parse_precondition(
         context: header_text(headers, &CAUSAL_CONTEXT)?,
         if_match: if_match.transpose()?,
         if_absent,
+        if_exists,
+        is_edit: header_flag(headers, &EDIT)?,
         if_version,
     })
 }
@@ -234,7 +248,9 @@ async fn execute_write(
     set_strong_key_version(headers, reply.version);
     if reply.unread_context.is_none() {
         set_sibling_and_conflict_counts(headers, &reply.siblings);
-        set_context(headers, &Context::from_bytes(reply.context));
+    }
+    if let Some(context) = reply.context_for_next_write() {
+        set_context(headers, &Context::from_bytes(context.clone()));
     }
     set(headers, OP_ID, op_id);
     if reply.resent {
@@ -273,10 +289,11 @@ mod tests {
         }
         let absent = got(&[("if-none-match", "*")]);
         assert_eq!(absent, Some((None, Condition::IfAbsent)));
+        assert_eq!(got(&[("if-match", "*")]), Some((None, Condition::IfExists)));
         for bad in [
             &[("x-quorate-context", "!")][..],
             &[("if-match", "AAEC")],
-            &[("if-match", "*")],
+            &[("if-match", "*"), ("if-none-match", "*")],
             &[("if-none-match", "\"AAEC\"")],
             &[("if-match", "\"AAEC\""), ("x-quorate-context", "AAEC")],
         ] {

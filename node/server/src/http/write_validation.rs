@@ -16,7 +16,7 @@ use serde::Deserialize;
 use tokio::time::Instant;
 
 use super::{error::invalid_argument, reject_unused_input, shared_state::HttpFrontend};
-use crate::view::text_formats::parse_duration;
+use crate::view::text_formats::{parse_duration, parse_ttl};
 
 /// The kind of a write. `increment` adds `by` to a counter, or to a number in a strong bucket. `append`
 /// extends a value in a strong bucket. `add` adds the member `sort` to a set. `renew` sets a new `ttl`.
@@ -82,13 +82,16 @@ impl WritePayloadKind {
     }
 }
 
-/// The client's expectation of the key's state. At most one field may be set, ignoring an empty context.
+/// The client's expectation of the key's state.
 #[derive(Default)]
 pub(super) struct Precondition<'a> {
     /// The causal context; empty if the client's read found no key.
     pub(super) context: Option<&'a str>,
     pub(super) if_match: Option<&'a str>,
     pub(super) if_absent: bool,
+    pub(super) if_exists: bool,
+    /// True if the fields that a put changes must be as the context has seen them.
+    pub(super) is_edit: bool,
     pub(super) if_version: Option<u64>,
 }
 
@@ -98,36 +101,46 @@ impl Precondition<'_> {
         &self,
     ) -> Result<(Option<Bytes>, Condition), ErrorBody> {
         let decode = |text| match Context::from_text(text) {
-            Ok(context) => Ok(Some(context.as_bytes().clone())),
+            Ok(context) => Ok(context.as_bytes().clone()),
             Err(error) => Err(ErrorBody::new(ErrorCode::BadContext, error.to_string())),
         };
         let context = self.context.filter(|context| !context.is_empty());
-        match (context, self.if_match, self.if_absent, self.if_version) {
-            (None, None, false, _) => Ok((None, Condition::None)),
-            (Some(context), None, false, None) => Ok((decode(context)?, Condition::None)),
-            (None, Some(tag), false, None) => Ok((decode(tag)?, Condition::IfMatch)),
-            (None, None, true, None) => Ok((None, Condition::IfAbsent)),
-            _ => Err(invalid_argument(
+        let conditions = [
+            (self.if_match.is_some(), Condition::IfMatch),
+            (self.if_absent, Condition::IfAbsent),
+            (self.if_exists, Condition::IfExists),
+            (self.is_edit, Condition::IfFieldsMatch),
+            (self.if_version.is_some(), Condition::None),
+        ];
+        let mut given = conditions.into_iter().filter_map(|(is_given, it)| is_given.then_some(it));
+        let (condition, allows_context) = (given.next(), self.if_exists || self.is_edit);
+        if given.next().is_some() || context.is_some() && condition.is_some() && !allows_context {
+            return Err(invalid_argument(
                 "give only one of context (X-Quorate-Context), if_match (If-Match), if_absent \
-                 (If-None-Match) and if_version",
-            )),
+                 (If-None-Match) and if_version; if_exists (If-Match: *) goes only with a context",
+            ));
         }
+        let context = context.or(self.if_match).map(decode).transpose()?;
+        Ok((context, condition.unwrap_or_default()))
     }
 
-    const fn has_no_context_or_condition(&self) -> bool {
-        self.context.is_none() && !self.has_condition()
-    }
-
-    const fn has_condition(&self) -> bool {
-        self.if_match.is_some() || self.if_absent || self.if_version.is_some()
+    /// True if the write says which values it expects, or replaces.
+    const fn names_values(&self) -> bool {
+        self.context.is_some()
+            || self.if_match.is_some()
+            || self.if_absent
+            || self.if_version.is_some()
     }
 }
 
 /// The unchecked inputs of a write. `WriteQuery` describes the options.
+#[expect(clippy::struct_excessive_bools, reason = "the options are independent")]
 pub(super) struct UnvalidatedWrite<'a> {
     pub(super) kind: WriteKind,
     pub(super) bucket: &'a str,
     pub(super) name: Name,
+    /// False if the request has no sort key, not even an empty one.
+    pub(super) has_sort: bool,
     pub(super) value: Option<Bytes>,
     /// The name of the input that held the value, for errors.
     pub(super) value_field_name: &'static str,
@@ -138,6 +151,7 @@ pub(super) struct UnvalidatedWrite<'a> {
     pub(super) keeps_ttl: bool,
     pub(super) precondition: Precondition<'a>,
     pub(super) blind: bool,
+    pub(super) resolve: bool,
     /// The client's operation id. If `None`, the node assigns one.
     pub(super) op_id: Option<&'a str>,
     pub(super) retry: bool,
@@ -160,20 +174,31 @@ impl UnvalidatedWrite<'_> {
         let (context, mut condition) = precondition.parse_context_and_condition()?;
         // In a strong bucket, a context acts as a condition, and the empty context requires the key to be
         // absent. Otherwise, a caller that has lost its context would write unconditionally.
-        let has_empty_context = precondition.context == Some("") && !precondition.has_condition();
+        let has_empty_context = precondition.context == Some("")
+            && matches!(condition, Condition::None | Condition::IfExists)
+            && precondition.if_version.is_none();
         let bucket = has_empty_context.then(|| find_bucket(self.bucket)).flatten();
         // Pin the bucket's id, because the bucket may be replaced while the request is queued.
         let guard = bucket.as_ref().map(|bucket| WriteGuard::BucketId(bucket.id.0));
         if has_empty_context && bucket.is_none_or(|bucket| bucket.info.mode == Mode::Strong) {
+            if precondition.if_exists {
+                return Err(invalid_argument(
+                    "in a strong bucket, an empty context requires a missing key, so omit it or if_exists",
+                ));
+            }
             condition = Condition::IfAbsent;
         }
         let op_id = self.op_id.map(str::parse::<OpId>).transpose().map_err(invalid_argument)?;
-        let ttl = self.ttl.map(parse_duration).transpose().map_err(invalid_argument)?;
+        // With `X-Quorate-Keep-Ttl`, zero is the remaining time of a value that does not expire.
+        let is_kept_zero =
+            |ttl| self.keeps_ttl && parse_duration(ttl).is_ok_and(|ttl| ttl.is_zero());
+        let ttl_ms = self.ttl.map(|ttl| if is_kept_zero(ttl) { Ok(0) } else { parse_ttl(ttl) });
+        let deletes = shape.operand == WritePayloadKind::Tombstone;
         let content_type = self.content_type.map(str::parse).transpose();
         let write = WriteRequest {
             bucket: self.bucket.to_owned(),
             key: self.name.key,
-            sort: self.name.sort,
+            sort: self.has_sort.then_some(self.name.sort),
             update: shape.update,
             value: match shape.operand {
                 WritePayloadKind::TypedValue | WritePayloadKind::Value => self.value,
@@ -182,12 +207,13 @@ impl UnvalidatedWrite<'_> {
                 WritePayloadKind::Tombstone => None,
             },
             content_type: content_type.map_err(invalid_argument)?,
-            ttl_ms: ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
+            ttl_ms: ttl_ms.transpose().map_err(invalid_argument)?,
             context,
             condition,
             if_version: precondition.if_version,
             // A caller whose read found nothing must not replace a document that was written meanwhile.
             blind: self.blind
+                || self.resolve
                 || (matches!(self.kind, WriteKind::Put | WriteKind::Patch) && has_empty_context),
             op_id: op_id.map_or_else(Bytes::new, |id| Bytes::copy_from_slice(id.as_bytes())),
             // If the client chose the operation id, this may be a retry, so the node must check for an
@@ -199,14 +225,14 @@ impl UnvalidatedWrite<'_> {
             sites: self.sites,
             sloppy: self.sloppy,
             timeout_ms: self.timeout_ms,
-            basis: self.keeps_ttl.then_some(WriteBasis::CopiedExpiry),
+            basis: (self.keeps_ttl.then_some(WriteBasis::CopiedExpiry))
+                .or((deletes && has_empty_context).then_some(WriteBasis::MissingKey)),
             guard,
             ..WriteRequest::default()
         };
-        let deletes = shape.operand == WritePayloadKind::Tombstone;
         Ok(ValidatedRequest {
             is_conditional: condition != Condition::None || precondition.if_version.is_some(),
-            needs_read: deletes && !self.blind && precondition.has_no_context_or_condition(),
+            needs_read: deletes && !self.blind && !precondition.names_values(),
             request: if deletes { Request::Delete(write) } else { Request::Put(write) },
         })
     }
@@ -224,17 +250,28 @@ impl UnvalidatedWrite<'_> {
             ("blind", self.blind && operand != WritePayloadKind::Tombstone),
             ("ttl", self.ttl.is_some() && operand == WritePayloadKind::Tombstone),
             ("X-Quorate-Keep-Ttl", self.keeps_ttl && self.kind != WriteKind::Put),
+            ("resolve", self.resolve && self.kind != WriteKind::Patch),
         ];
         reject_unused_input::reject_inapplicable_inputs(error_prefix, &inputs)?;
-        if !self.precondition.has_no_context_or_condition() {
+        if self.precondition.names_values() {
             reject_unused_input::reject_inapplicable_inputs(
                 "a delete with a context or condition",
                 &[("blind", self.blind)],
             )?;
         }
+        if self.resolve && self.precondition.context.or(self.precondition.if_match).is_none() {
+            return Err(invalid_argument(
+                "resolve needs the context of the read that listed the conflicts",
+            ));
+        }
+        if self.precondition.is_edit && self.precondition.context.is_none() {
+            return Err(invalid_argument(
+                "X-Quorate-Edit needs X-Quorate-Context, which may be empty",
+            ));
+        }
         if self.keeps_ttl && self.ttl.is_none() {
             return Err(invalid_argument(
-                "X-Quorate-Keep-Ttl needs the remaining ttl that was read, or ttl=0 for no expiry",
+                "X-Quorate-Keep-Ttl needs the remaining ttl that was read, or ttl=never",
             ));
         }
         if self.retry && self.op_id.is_none() {
@@ -291,6 +328,12 @@ async fn fetch_delete_context(
         ..GetRequest::default()
     });
     let bucket = web.host.find_bucket(&delete.bucket);
+    // The coordinator reads a document itself, so that a concurrent edit cannot leave a fragment.
+    if let Some(bucket) = bucket.as_ref().filter(|bucket| bucket.info.mode == Mode::Document) {
+        delete.guard = Some(WriteGuard::BucketId(bucket.id.0));
+        delete.blind = true;
+        return Ok(());
+    }
     let began = Instant::now();
     let seen = match web.host.reserve_memory_and_submit(get, principal).await {
         Ok(Response::Got(seen)) => seen,
@@ -313,6 +356,9 @@ async fn fetch_delete_context(
         return Err(ErrorBody::new(ErrorCode::InvalidArgument, message)
             .not_applied()
             .with_advice("Read the key, and pass the same context to every attempt"));
+    }
+    if seen.context.is_none() && delete.condition == Condition::IfExists {
+        delete.basis = Some(WriteBasis::MissingKey);
     }
     delete.context = seen.context;
     Ok(())

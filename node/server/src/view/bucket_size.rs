@@ -197,7 +197,7 @@ impl<E: From<ErrorBody>, F: Future<Output = Result<Response, E>>, S: Fn(Request)
         let request = Request::Get(GetRequest {
             bucket: self.bucket.to_owned(),
             key: item.key.clone(),
-            sort: item.sort.clone(),
+            sort: Some(item.sort.clone()),
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()
         });

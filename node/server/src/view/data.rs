@@ -3,6 +3,7 @@
 use std::{borrow::Cow, collections::BTreeMap, ops::Not};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
 use quorate_client::Context;
 use quorate_wire::{
     AgreementReport, Conflicts, ContentType, Explanation, GetReply, Name, QueryItem, QuerySource,
@@ -255,7 +256,11 @@ impl<'a> ItemView<'a> {
 pub struct WriteView<'a> {
     #[serde(flatten)]
     key: BucketKeyView<'a>,
-    context: String,
+    /// The context for the next write. It covers only what the writer has read or written.
+    context: Option<String>,
+    /// The context for a write that merges `siblings`, if they include more than `context` covers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    merge_context: Option<String>,
     durable_on: Cow<'a, [String]>,
     stored_on: Cow<'a, [String]>,
     primaries: u8,
@@ -269,8 +274,8 @@ pub struct WriteView<'a> {
     /// The sum after an increment.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<i64>,
-    /// True if the write succeeded, but the response had no space for the key's values. `context` is then
-    /// empty, so read the key before replacing them.
+    /// True if the write succeeded, but the response had no space for the key's values. Read the key before
+    /// replacing them.
     #[serde(skip_serializing_if = "Not::not")]
     values_omitted: bool,
 }
@@ -281,9 +286,13 @@ impl<'a> WriteView<'a> {
         // For a document patch, `number` is a field count for Redis, so do not show it as a counter value.
         let first_value = reply.siblings.first().and_then(|first| first.value.as_ref());
         let is_document = first_value.is_some_and(|value| value.starts_with(b"{"));
+        let text = |context: &Bytes| Context::from_bytes(context.clone()).to_text();
+        let context = reply.context_for_next_write();
+        let covers_more = context != Some(&reply.context) && reply.unread_context.is_none();
         Self {
             key: BucketKeyView::new(bucket, key),
-            context: Context::from_bytes(reply.context.clone()).to_text(),
+            context: context.map(text),
+            merge_context: covers_more.then(|| text(&reply.context)),
             durable_on: node_names(&reply.durable_on),
             stored_on: node_names(&reply.stored_on),
             primaries: reply.primaries,

@@ -33,6 +33,19 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
+/// Parses a time to live into milliseconds: a duration above zero, or `never`, for which it returns zero.
+pub fn parse_ttl(text: &str) -> Result<u64, String> {
+    if text == "never" {
+        return Ok(0);
+    }
+    match u64::try_from(parse_duration(text)?.as_millis()) {
+        Ok(0) | Err(_) => {
+            Err("a ttl must be longer than zero; write `never` for no expiry".to_owned())
+        }
+        Ok(ms) => Ok(ms),
+    }
+}
+
 /// Parses a timeout: a duration above zero.
 pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     let timeout = parse_duration(text)?;

@@ -12,7 +12,7 @@ use serde::{Serialize, Serializer, ser};
 type NamesByType = BTreeMap<&'static str, BTreeSet<&'static str>>;
 
 /// The names that the previous release knows.
-static RELEASED_NAMES: LazyLock<NamesByType> = LazyLock::new(|| parse(include_str!("v3.txt")));
+static RELEASED_NAMES: LazyLock<NamesByType> = LazyLock::new(|| parse(include_str!("v4.txt")));
 
 fn parse(text: &'static str) -> NamesByType {
     let mut known = NamesByType::new();

@@ -37,7 +37,7 @@ fn with_items(letters: &str) -> Fixture {
     for letter in letters.chars() {
         let put = fixture.put("key", |write| {
             BUCKET.clone_into(&mut write.bucket);
-            write.sort = letter.to_string().into();
+            write.sort = Some(letter.to_string().into());
             write.value = Some(format!(r#"{{"t":"{letter}"}}"#).into());
         });
         for (from, id) in fixture.take_replicate_messages() {

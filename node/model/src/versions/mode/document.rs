@@ -11,11 +11,12 @@
 //! | `write`, `edit` | what a write does to the record, and to its fields |
 //! | `restore` | how a restore recreates conflicts |
 //! | `delta` | what a write sends to the other replicas |
-//! | `field_hashes` | what a context remembers of the fields |
+//! | `field_hashes`, `known_fields` | what a context remembers of the fields, and what follows from that |
 
 mod delta;
 pub mod edit;
 pub(crate) mod field_hashes;
+mod known_fields;
 pub(crate) mod resolved_view;
 mod restore;
 pub(crate) mod state;
@@ -25,8 +26,9 @@ pub mod write;
 
 use std::{mem, sync::Arc};
 
+use bytes::Bytes;
 use quorate_ring::NodeUuid;
-use quorate_wire::{BucketInfo, ErrorBody, UpdateKind, WriteBasis, WriteRequest};
+use quorate_wire::{BucketInfo, Condition, ErrorBody, UpdateKind, WriteBasis, WriteRequest};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::{
@@ -97,21 +99,23 @@ fn write_effect_for_request(
                 value,
                 if lacks_context { FIELDS_MAX } else { MERGED_DOCUMENT_FIELDS_MAX },
             )?;
+            let is_edit = request.condition == Condition::IfFieldsMatch;
             let kind = match (request.blind, lacks_context) {
+                _ if is_edit => EditKind::PutIfFieldsMatch,
                 (false, _) => EditKind::Put,
                 (true, false) => EditKind::PutAllFields,
                 (true, true) => EditKind::BlindPut,
             };
             // A put with a context writes only its changes, so it must not undo a concurrent TTL renewal.
             let has_new_ttl = has_ttl && request.basis != Some(WriteBasis::CopiedExpiry);
-            (kind, has_new_ttl || lacks_context || request.blind, false)
+            (kind, has_new_ttl || !is_edit && (lacks_context || request.blind), false)
         }
         (UpdateKind::Patch, Some(value)) => {
             let removes = patch_contains_null(&json::parse(value)?);
-            if request.blind && lacks_context {
-                (EditKind::BlindPatch, has_ttl, false)
-            } else {
-                (EditKind::Patch, has_ttl, removes)
+            match (request.blind, lacks_context) {
+                (false, _) => (EditKind::Patch, has_ttl, removes),
+                (true, false) => (EditKind::ResolvingPatch, has_ttl, removes),
+                (true, true) => (EditKind::BlindPatch, has_ttl, false),
             }
         }
         (UpdateKind::Renew, _) => (EditKind::Renew, true, false),
@@ -148,6 +152,24 @@ impl RecordModeBehavior for Document {
             field_hashes: ResolvedDocument::from_document(self).field_hashes(),
             ..Context::default()
         }
+    }
+
+    fn context_of_writer(
+        &self,
+        whole: Context,
+        _: OpId,
+        read: &Context,
+        (effect, sent): (&WriteEffect, Option<&Bytes>),
+    ) -> Context {
+        let WriteEffect::EditDocument(edit) = effect else {
+            return Context { field_hashes: FieldHashes::default(), ..whole }.into_partial();
+        };
+        let view = ResolvedDocument::from_document(self);
+        let field_hashes = known_fields::after_write(view, &read.field_hashes, edit.kind, sent);
+        if field_hashes == whole.field_hashes && view.conflicts(usize::MAX).by_pointer.is_empty() {
+            return whole;
+        }
+        Context { field_hashes, ..whole }.into_partial()
     }
 
     fn any_live_dot_matches(&self, _: &VersionSet, test: &dyn Fn(Dot) -> bool) -> bool {

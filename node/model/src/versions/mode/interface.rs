@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, UpdateKind, WriteRequest};
 
 use super::{
@@ -232,6 +233,22 @@ pub trait RecordModeBehavior {
     fn context(&self, set: &VersionSet) -> Context {
         let seen = set.siblings().map(|(_, sibling)| sibling.op);
         Context::new(set.vector.clone(), seen).with_timestamp(set.ordering_timestamp())
+    }
+
+    /// Narrows `whole`, the context of this state, to what the client of an applied write knows. That write
+    /// had the id `op`, the context `read`, and the value `sent`.
+    fn context_of_writer(
+        &self,
+        whole: Context,
+        op: OpId,
+        _read: &Context,
+        _sent: (&WriteEffect, Option<&Bytes>),
+    ) -> Context {
+        // A counter's response shows its whole state, the sum.
+        if self.has_computed_value() {
+            return whole;
+        }
+        Context { seen_ops: [op].into_iter().collect(), ..whole }.into_partial()
     }
 
     /// Hashes a visible value. Long polls compare these hashes to detect a change.

@@ -202,23 +202,20 @@ pub(super) fn check_sibling_limits(
     let Some(bytes) = write.value.as_ref().map(Bytes::len) else {
         return Ok(());
     };
-    let vector = &write.context.vector;
     let mut count = 0;
     let mut live_bytes = 0;
     let mut replaced = 0;
     let mut replaced_bytes = 0;
     let mut members_counted = 0..members_max;
     for (dot, sibling) in local.live_values(write.now_ms) {
-        if sibling.is_set_membership_marker()
-            && !vector.covers(dot)
-            && members_counted.next().is_none()
-        {
+        let is_replaced = write.context.covers_version(dot, sibling.op);
+        if sibling.is_set_membership_marker() && !is_replaced && members_counted.next().is_none() {
             continue;
         }
         let size = sibling.value.as_ref().map_or(0, Bytes::len);
         count += 1;
         live_bytes += size;
-        if vector.covers(dot) {
+        if is_replaced {
             replaced += 1;
             replaced_bytes += size;
         }

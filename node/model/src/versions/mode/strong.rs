@@ -97,6 +97,8 @@ pub fn condition_from_request(
         (Condition::IfAbsent, None, None) | (Condition::None, None, Some(0)) => {
             apply::Condition::Absent
         }
+        (Condition::IfExists, None, None) => apply::Condition::Exists(None),
+        (Condition::IfExists, Some(version), None) => apply::Condition::Exists(Some(version)),
         // A read of a key that was never written returns a context with version 0.
         (Condition::None | Condition::IfMatch, Some(0), None) => apply::Condition::NeverWritten,
         (Condition::None | Condition::IfMatch, Some(version), None)

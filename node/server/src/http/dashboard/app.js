@@ -259,9 +259,8 @@ function showFreshness() {
 /** Shows where a key is stored. `key` and `sort` are bytes. */
 async function explain(bucket, key, sort) {
   try {
-    const query = sort.length ? `&sort=${percentEncode(sort)}` : "";
-    const url = `v1/explain/${encodeURIComponent(bucket)}?key=${percentEncode(key)}${query}`;
-    const found = await fetchJson(url);
+    const query = `key=${percentEncode(key)}&sort=${percentEncode(sort)}`;
+    const found = await fetchJson(`v1/explain/${encodeURIComponent(bucket)}?${query}`);
     drawKeyLocation(found, view);
     ring.mark(found);
   } catch (error) {

@@ -24,6 +24,7 @@ function describeEvent({ kind, node, state, epoch, count, bucket, key, key_base6
   if (kind === "index_built") return `index ${rest.index} of ${bucket} is built`;
   if (kind === "membership") return `${node} is ${state}`;
   if (kind === "ready") return "ready to serve";
+  if (kind === "resync") return rest.reason;
   if (kind === "ring") return `ring ${epoch} is ${state}`;
   const where = bucket && formatKey(bucket, key, key_base64);
   if (kind === "many_items") return `${where} is in a collection of a million items or more`;
@@ -45,7 +46,7 @@ function addEvent(entry, view) {
     ? "bad"
     : event.kind === "ring"
       ? "info"
-      : event.kind.startsWith("many_")
+      : event.kind.startsWith("many_") || event.kind === "resync"
         ? "warn"
         : event.state
           ? tone(event.state)
@@ -74,10 +75,9 @@ function addEvent(entry, view) {
 
 /** Follows the event stream indefinitely, whenever there is a token. */
 export async function followEvents(view) {
-  let after = 0;
   for (;;) {
     try {
-      const headers = { Authorization: `Bearer ${view.token}`, "Last-Event-ID": String(after) };
+      const headers = { Authorization: `Bearer ${view.token}` };
       const response = view.token ? await fetch("events", { headers }) : { ok: false };
       if (response.ok) {
         $("events").replaceChildren();
@@ -89,19 +89,13 @@ export async function followEvents(view) {
           text = blocks.pop();
           for (const block of blocks) {
             const data = block.match(/^data: (.*)$/m)?.[1];
-            const id = block.match(/^id: (\d+)$/m)?.[1];
-            if (id && data) {
-              after = Number(id);
-              addEvent(JSON.parse(data), view);
-            }
+            if (data) addEvent(JSON.parse(data), view);
           }
         }
       }
     } catch {
       /* The node is unreachable; retry. */
     }
-    // Start from the beginning, because event ids restart at one if the node has restarted.
-    after = 0;
     await new Promise((resolve) => {
       setTimeout(resolve, 2000);
     });

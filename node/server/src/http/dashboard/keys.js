@@ -151,8 +151,7 @@ export class KeyBrowser {
     const inner = pane("value", el("div", { class: "verdict" }, title, where), waiting);
     try {
       // Use a batch, because it returns status 200 even for siblings or a missing key.
-      const get = { op: "get", bucket, key_base64: base64(key) };
-      if (sort.length) get.sort_base64 = base64(sort);
+      const get = { op: "get", bucket, key_base64: base64(key), sort_base64: base64(sort) };
       const [got] = (await this.view.fetchJson("kv/_batch", { operations: [get] }, keepDigits)).results;
       waiting.replaceWith(...(got.error ? [note(got.error.message, "bad")] : values(got)));
     } catch (error) {

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::{
-    field_hashes::{FieldHashes, FieldsReadByClient, PathHash},
-    resolved_view::{ResolvedDocument, VisibleValue},
+    field_hashes::{FieldsReadByClient, PathHash},
+    resolved_view::VisibleValue,
     state::{Expiry, Field, FieldContent, FieldEntry, OriginatingWrite, RequestDedupTag, tags_of},
 };
 use crate::{
@@ -37,12 +37,16 @@ pub struct EditOptions {
 pub enum EditKind {
     /// Replaces the document, but does not rewrite the fields that the client left unchanged since its read.
     Put,
+    /// Like `Put`, but fails if a field that it changes has been changed since the read.
+    PutIfFieldsMatch,
     /// A put with a context that rewrites every field, and so resolves all conflicts that were read.
     PutAllFields,
     /// Adds its field values alongside the existing ones, as a concurrent write would.
     BlindPut,
     /// Sets and removes fields as in RFC 7396.
     Patch,
+    /// A patch with a context that also replaces the conflicts that were read.
+    ResolvingPatch,
     /// A patch whose writer has read the key, and found no record. It replaces and removes nothing.
     BlindPatch,
     /// Removes the document, as far as the writer has seen it.
@@ -55,7 +59,12 @@ pub enum EditKind {
 
 impl EditKind {
     pub(super) const fn is_patch(self) -> bool {
-        matches!(self, Self::Patch | Self::BlindPatch)
+        matches!(self, Self::Patch | Self::ResolvingPatch | Self::BlindPatch)
+    }
+
+    /// True for a put that writes only its differences from what the client has read.
+    pub(super) const fn writes_differences(self) -> bool {
+        matches!(self, Self::Put | Self::PutIfFieldsMatch)
     }
 }
 
@@ -70,33 +79,6 @@ pub(super) enum ReplaceableEntries<'a> {
     All,
 }
 
-/// Recovers the fields that the client read before putting `new` from its context's hashes, if possible.
-pub(super) fn fields_read_by_client(
-    read: &FieldHashes,
-    stored: ResolvedDocument<'_>,
-    new: &Object,
-) -> Option<FieldsReadByClient> {
-    if !read.is_xor_compressed() {
-        return Some(read.to_fields_read_by_client());
-    }
-    let mut fields = Vec::new();
-    collect_fields(new, PathHash::ROOT, &mut fields);
-    read.recover_field_hashes(&fields, &stored.visible_fields())
-}
-
-fn collect_fields<'a>(object: &'a Object, path: PathHash, out: &mut Vec<(PathHash, &'a [u8])>) {
-    for (name, value) in object {
-        let path = path.child_path_hash(name.as_bytes());
-        match value {
-            Json::Leaf(text) => out.push((path, VisibleValue::Leaf(text).leaf_json_text())),
-            Json::Object(inner) => {
-                out.push((path, VisibleValue::Object.leaf_json_text()));
-                collect_fields(inner, path, out);
-            }
-        }
-    }
-}
-
 /// Applies one write recursively to the fields of a document.
 pub(super) struct Editor<'a> {
     pub(super) kind: EditKind,
@@ -105,6 +87,7 @@ pub(super) struct Editor<'a> {
     pub(super) scope: ReplaceableEntries<'a>,
     /// True if the write also replaces expired entries, which a renewal elsewhere could bring back.
     pub(super) replaces_expired: bool,
+    /// The fields that the client was shown, if the write may replace no others.
     pub(super) read_fields: Option<FieldsReadByClient>,
     /// False if another attempt of the write may have an earlier time, and so rank lower in conflicts.
     pub(super) has_stable_rank: bool,
@@ -114,14 +97,16 @@ impl Editor<'_> {
     pub(super) fn apply(&self, root: &mut Field, object: &Object) {
         match self.kind {
             EditKind::Put
+            | EditKind::PutIfFieldsMatch
             | EditKind::PutAllFields
             | EditKind::BlindPut
             | EditKind::Patch
+            | EditKind::ResolvingPatch
             | EditKind::BlindPatch => {
                 self.write_children(root, PathHash::ROOT, object);
-                self.set_field_content(root, FieldContent::Object);
+                self.set_field_content(root, PathHash::ROOT, FieldContent::Object);
             }
-            EditKind::Delete => self.remove_replaceable_entries(root),
+            EditKind::Delete => self.remove_replaceable_entries(root, PathHash::ROOT),
             EditKind::NoOpDelete | EditKind::Renew => {}
         }
     }
@@ -132,17 +117,14 @@ impl Editor<'_> {
         let mut values = object.iter().peekable();
         let mut is_set = false;
         field.children.retain_mut(|child| {
+            let path = path.child_path_hash(&child.name);
             match values.next_if(|(name, _)| child.name == name.as_bytes()) {
                 Some((_, value)) if self.kind.is_patch() && value.is_null() => {
-                    self.remove_replaceable_entries(child);
+                    self.remove_replaceable_entries(child, path);
                 }
-                Some((name, value)) => {
-                    is_set |= self.write_field(child, path.child_path_hash(name.as_bytes()), value);
-                }
-                None if matches!(self.kind, EditKind::Put | EditKind::PutAllFields) => {
-                    self.remove_replaceable_entries(child);
-                }
-                None => {}
+                Some((_, value)) => is_set |= self.write_field(child, path, value),
+                None if self.kind.is_patch() => {}
+                None => self.remove_replaceable_entries(child, path),
             }
             !child.is_empty()
         });
@@ -156,12 +138,13 @@ impl Editor<'_> {
                 if self.client_read_same_value(path, VisibleValue::Leaf(text)) {
                     return false;
                 }
-                field.children.retain_mut(|child| {
-                    self.remove_replaceable_entries(child);
-                    !child.is_empty()
-                });
+                self.remove_replaceable_children(field, path);
                 // Copy the value, because a slice would pin the whole request buffer.
-                self.set_field_content(field, FieldContent::Leaf(Bytes::copy_from_slice(text)));
+                self.set_field_content(
+                    field,
+                    path,
+                    FieldContent::Leaf(Bytes::copy_from_slice(text)),
+                );
             }
             Json::Object(object) => {
                 if !self.write_children(field, path, object)
@@ -169,7 +152,7 @@ impl Editor<'_> {
                 {
                     return false;
                 }
-                self.set_field_content(field, FieldContent::Object);
+                self.set_field_content(field, path, FieldContent::Object);
             }
         }
         true
@@ -177,14 +160,20 @@ impl Editor<'_> {
 
     /// True if the client read exactly this value at `path`, so that its put does not change the field.
     fn client_read_same_value(&self, path: PathHash, value: VisibleValue<'_>) -> bool {
-        let Some(read) = &self.read_fields else {
-            return false;
-        };
-        read.contains(path, value.leaf_json_text())
+        let read = self.read_fields.as_ref().filter(|_| self.kind.writes_differences());
+        read.is_some_and(|read| read.contains(path, value.leaf_json_text()))
     }
 
-    fn may_replace_entry(&self, entry: &FieldEntry) -> bool {
-        if entry.content == FieldContent::Expired && !self.replaces_expired {
+    fn may_replace_entry(&self, path: PathHash, entry: &FieldEntry) -> bool {
+        let is_known = match (entry.visible_value(), &self.read_fields) {
+            (None, _) => self.replaces_expired,
+            // A context also covers the values that have lost a conflict, which the document does not show.
+            (Some(value), Some(read)) if !entry.is_superseded => {
+                path == PathHash::ROOT || read.contains(path, value.leaf_json_text())
+            }
+            (Some(_), _) => true,
+        };
+        if !is_known {
             return false;
         }
         match self.scope {
@@ -198,19 +187,26 @@ impl Editor<'_> {
     }
 
     /// Removes the entries that the write may replace from a field and all its descendants.
-    fn remove_replaceable_entries(&self, field: &mut Field) {
-        field.update_entries_recursively(&|entries| {
-            let seen = tags_of(entries.iter().filter(|entry| self.may_replace_entry(entry)));
-            entries.retain(|entry| !seen.contains(&entry.origin.tag));
+    fn remove_replaceable_entries(&self, field: &mut Field, path: PathHash) {
+        let seen =
+            tags_of(field.entries.iter().filter(|entry| self.may_replace_entry(path, entry)));
+        field.entries.retain(|entry| !seen.contains(&entry.origin.tag));
+        self.remove_replaceable_children(field, path);
+    }
+
+    fn remove_replaceable_children(&self, field: &mut Field, path: PathHash) {
+        field.children.retain_mut(|child| {
+            self.remove_replaceable_entries(child, path.child_path_hash(&child.name));
+            !child.is_empty()
         });
     }
 
     /// Writes `content` to this field, replacing the entries that the write has seen. Children are
     /// unaffected.
-    fn set_field_content(&self, field: &mut Field, content: FieldContent) {
+    fn set_field_content(&self, field: &mut Field, path: PathHash, content: FieldContent) {
         let entries = &mut field.entries;
         let unseen_leaves = tags_of(entries.iter().filter(|entry| {
-            entry.content != FieldContent::Object && !self.may_replace_entry(entry)
+            entry.content != FieldContent::Object && !self.may_replace_entry(path, entry)
         }));
         // One entry suffices to mark a field as an object, so the others are replaced even if unseen. Keep
         // those that hide an unseen value, which would reappear if a retry of this write were replaced.
@@ -221,7 +217,9 @@ impl Editor<'_> {
                 && !entry.supersedes.iter().any(|tag| unseen_leaves.contains(tag))
         };
         let seen = tags_of(
-            entries.iter().filter(|entry| self.may_replace_entry(entry) || is_redundant(entry)),
+            entries
+                .iter()
+                .filter(|entry| self.may_replace_entry(path, entry) || is_redundant(entry)),
         );
         let ranks = entries.iter().map(|entry| entry.origin.conflict_rank());
         let highest = ranks.filter(|(_, tag)| seen.contains(tag)).max();

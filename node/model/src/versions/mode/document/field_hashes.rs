@@ -1,5 +1,5 @@
-//! The hashes of a document's fields in a causal context. A put uses them to find the fields that the client
-//! has changed, because the record may no longer contain the values that the client read.
+//! The hashes of a document's fields in a causal context. A write uses them to find what its client has
+//! seen and changed, because the record may no longer contain the values that the client read.
 
 use bytes::{BufMut as _, BytesMut};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -12,7 +12,7 @@ const HASHES_MAX: usize = 128;
 const XOR_SEARCH_FIELDS_MAX: usize = 32;
 
 /// The hash of a field's path.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PathHash(u64);
 
 impl PathHash {
@@ -42,10 +42,7 @@ impl FieldHashes {
         if fields.len() >= HASHES_MAX {
             return Self::xor_into_groups(fields);
         }
-        let mut hashes: Vec<_> =
-            fields.iter().map(|(path, text)| path.hash_with_value(text)).collect();
-        hashes.sort_unstable();
-        Self(hashes)
+        Self(FieldsReadByClient::from_fields(fields).0)
     }
 
     fn xor_into_groups(fields: &[(PathHash, &[u8])]) -> Self {
@@ -65,29 +62,34 @@ impl FieldHashes {
         FieldsReadByClient(self.0.clone())
     }
 
-    /// Recovers per-field hashes from the group hashes, using the `put` and `stored` fields as candidates.
-    /// Returns `None` if a field that was read is in neither, because both have changed it.
+    /// Returns the hash of each field that was read, and whether all of those are among the `put` and `stored`
+    /// fields. They are not if both have changed a field; the stored fields then stand in for its XOR group.
     pub(super) fn recover_field_hashes(
         &self,
         put: &[(PathHash, &[u8])],
         stored: &[(PathHash, &[u8])],
-    ) -> Option<FieldsReadByClient> {
+    ) -> (FieldsReadByClient, bool) {
+        if !self.is_xor_compressed() {
+            let known = FieldsReadByClient::from_fields(&[put, stored].concat());
+            let is_complete = self.0.iter().all(|hash| known.0.binary_search(hash).is_ok());
+            return (self.to_fields_read_by_client(), is_complete);
+        }
         let mut groups = vec![[Vec::new(), Vec::new()]; HASHES_MAX];
         for (side, fields) in [put, stored].into_iter().enumerate() {
             for (path, text) in fields {
                 groups[path.xor_group_index()][side].push(path.hash_with_value(text));
             }
         }
-        let mut read = Vec::new();
+        let (mut read, mut is_complete) = (Vec::new(), true);
         for (sides, xor) in groups.iter().zip(&self.0) {
             let is_as_read = |side: &&Vec<u64>| side.iter().fold(0, |all, hash| all ^ hash) == *xor;
-            match sides.iter().find(is_as_read) {
-                Some(side) => read.extend_from_slice(side),
-                None => read.extend(find_subset_xoring_to(sides.concat(), *xor)?),
-            }
+            let found = sides.iter().find(is_as_read).cloned();
+            let found = found.or_else(|| find_subset_xoring_to(sides.concat(), *xor));
+            is_complete &= found.is_some();
+            read.extend(found.as_ref().unwrap_or(&sides[1]));
         }
         read.sort_unstable();
-        Some(FieldsReadByClient(read))
+        (FieldsReadByClient(read), is_complete)
     }
 
     pub(crate) const fn is_empty(&self) -> bool {
@@ -108,10 +110,17 @@ impl FieldHashes {
     }
 }
 
-/// The hash of each field that the writer of a put has read, ascending.
+/// The hash of each field that a writer has read, ascending.
 pub(super) struct FieldsReadByClient(Vec<u64>);
 
 impl FieldsReadByClient {
+    pub(super) fn from_fields(fields: &[(PathHash, &[u8])]) -> Self {
+        let mut hashes: Vec<_> =
+            fields.iter().map(|(path, text)| path.hash_with_value(text)).collect();
+        hashes.sort_unstable();
+        Self(hashes)
+    }
+
     /// True if the field at `path` had this text.
     pub(super) fn contains(&self, path: PathHash, text: &[u8]) -> bool {
         self.0.binary_search(&path.hash_with_value(text)).is_ok()

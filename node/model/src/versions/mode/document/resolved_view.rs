@@ -94,7 +94,7 @@ impl<'a> ResolvedDocument<'a> {
         self.concurrent_entries(field).max_by_key(order).and_then(FieldEntry::visible_value)
     }
 
-    fn visible_children(
+    pub(super) fn visible_children(
         self,
         field: &'a Field,
     ) -> impl Iterator<Item = (&'a Field, VisibleValue<'a>)> {

@@ -6,10 +6,9 @@ use bytes::Bytes;
 use quorate_wire::{Limit, OpIdParts};
 
 use super::{
-    edit::{
-        EditKind, EditOptions, Editor, MERGED_DOCUMENT_FIELDS_MAX, ReplaceableEntries,
-        fields_read_by_client,
-    },
+    edit::{EditKind, EditOptions, Editor, MERGED_DOCUMENT_FIELDS_MAX, ReplaceableEntries},
+    field_hashes::{FieldsReadByClient, PathHash},
+    known_fields::{self, FieldCheck},
     resolved_view::{DocumentSize, ResolvedDocument},
     state::{Document, Expiry, FieldContent, FieldEntry, OriginatingWrite, RequestDedupTag},
 };
@@ -40,7 +39,7 @@ pub fn apply(
     allocator: &mut DotAllocator,
     mut write: ClientPutOrDelete,
     checks: &WriteConstraints,
-    edit: EditOptions,
+    mut edit: EditOptions,
 ) -> Result<ClientWriteOutcome, Rejection> {
     let tag = RequestDedupTag::from_op_and_request(
         write.op.hash(),
@@ -72,26 +71,14 @@ pub fn apply(
         return Ok(coordinated);
     };
     let is_live = before.live_values(write.now_ms).next().is_some();
-    let view = ResolvedDocument::from_document(old);
     let expiry = expiry_after_write(old, is_live, &write, edit);
     let mut new = with_expiry(old, is_live.then_some(expiry), write.now_ms);
-    let has_expired = !is_live && view.expiry().is_some();
-    let read_fields = if edit.kind != EditKind::Put {
-        None
-    } else if !has_expired {
-        Some(
-            fields_read_by_client(&context.field_hashes, view, &object)
-                .ok_or(Rejection::Overtaken)?,
-        )
-    } else if context.field_hashes.is_empty()
-        || edit.sets_expiry && context.vector.dominates(&before.vector)
-    {
-        // The fields that were read have expired but were not removed, so the put rewrites them all. It must
-        // have its own TTL, or it would make them permanent.
-        None
-    } else {
-        return Err(Rejection::Overtaken);
-    };
+    let read_fields = fields_shown_to_client(old, is_live, &context, edit.kind, &object)?;
+    // A patch that sets nothing does not create a document, unless that is all it can be meant to do.
+    let sets_nothing = json::only_removes(&object) || object.is_empty() && !context.is_empty();
+    if !is_live && edit.kind.is_patch() && sets_nothing {
+        edit.kind = EditKind::NoOpDelete;
+    }
     if matches!(edit.kind, EditKind::Delete | EditKind::NoOpDelete) {
         new.deleted_at_ms = new.deleted_at_ms.max(write.written_at_ms).max(write.now_ms);
     }
@@ -115,6 +102,36 @@ pub fn apply(
         check_document_size_limits(before, version_set, checks, edit)?;
     }
     Ok(coordinated)
+}
+
+/// Returns the fields that the client was shown, if the write may replace no others. Fails if the write
+/// cannot be merged with what has happened since the client's read.
+fn fields_shown_to_client(
+    old: &Document,
+    is_live: bool,
+    context: &Context,
+    kind: EditKind,
+    new: &json::Object,
+) -> Result<Option<FieldsReadByClient>, Rejection> {
+    let writes_a_part = kind.writes_differences() || kind.is_patch();
+    if writes_a_part && context.values_hash != 0 && !is_live {
+        return Err(Rejection::Overtaken);
+    }
+    let is_overwrite = context.is_empty() && kind != EditKind::PutIfFieldsMatch;
+    if is_overwrite || !writes_a_part || kind == EditKind::ResolvingPatch {
+        // These replace all that the context covers, so the client must have seen all of it.
+        let replaces_unseen = context.is_partial && kind != EditKind::Renew;
+        return if replaces_unseen { Err(Rejection::Overtaken) } else { Ok(None) };
+    }
+    let stored = ResolvedDocument::from_document(old);
+    let read = known_fields::before_write(stored, &context.field_hashes, kind, new);
+    let passes = |read: &FieldsReadByClient| {
+        let check = FieldCheck { stored, read, vector: &context.vector };
+        kind != EditKind::PutIfFieldsMatch
+            || !is_live
+            || check.passes(&old.root, PathHash::ROOT, new)
+    };
+    read.filter(passes).map(Some).ok_or(Rejection::Overtaken)
 }
 
 /// Returns the renewal entry to store with this write, if the document's expiry was set by a TTL renewal.
@@ -251,7 +268,7 @@ fn replaceable_entries<'a>(
 ) -> ReplaceableEntries<'a> {
     if matches!(edit.kind, EditKind::BlindPut | EditKind::BlindPatch) {
         ReplaceableEntries::Nothing
-    } else if !context.is_empty() {
+    } else if !context.is_empty() || edit.kind == EditKind::PutIfFieldsMatch {
         ReplaceableEntries::InContext(&context.vector)
     } else if write.retry.must_keep_timestamp() {
         ReplaceableEntries::Earlier

@@ -47,6 +47,8 @@ pub enum Condition {
     NeverWritten,
     /// The key must have no value.
     Absent,
+    /// The key must have a value, and this version number if there is one.
+    Exists(Option<u64>),
 }
 
 /// The number that all new versions in a strong bucket exceed, so that none is reused after data loss.
@@ -348,6 +350,9 @@ impl NextStateBuilder {
                 is_all_listed && !self.strong.ops.iter().chain(&self.applied).any(applied)
             }
             Condition::Absent => self.value.is_none(),
+            Condition::Exists(expected) => {
+                self.value.is_some() && expected.is_none_or(|expected| version == expected)
+            }
         };
         if !holds {
             return Err(OpRejection::ConditionFailed);
@@ -368,6 +373,7 @@ impl NextStateBuilder {
                 value.put_slice(more);
                 (Some(value.freeze()), None)
             }
+            Update::Patch(patch) if current.is_none() && json::only_removes(patch) => (None, None),
             Update::Patch(patch) => {
                 let patched = json_tree.insert(self.patched_document(patch)?);
                 (Some(json::render(patched)), None)
