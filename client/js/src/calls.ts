@@ -4,13 +4,16 @@
 
 import { bytes } from "./bytes.js";
 import * as check from "./validate.js";
-import { invalid } from "./errors.js";
+import { ConflictError, invalid, UnknownOutcomeError } from "./errors.js";
 import type { Call } from "./operation.js";
 import type * as T from "./types.js";
-import { duration, type KeyJson } from "./wire.js";
+import { duration } from "./wire.js";
 
 /** The length of a long poll: below proxy timeouts. An unresponsive node is detected only after it. */
 export const LONG_POLL_MS = 5_000;
+
+/** How often a delete reads a key that is missing each time, but has a value when the delete arrives. */
+export const DELETE_ROUNDS_MAX = 8;
 
 /** A key in its bucket. */
 export interface BucketKey {
@@ -57,24 +60,53 @@ export function needsRead({ context, ifMatch, ifVersion }: T.DeleteOptions): boo
   return (context ?? ifMatch ?? ifVersion) === undefined;
 }
 
-export function removeSeen(target: BucketKey, options: T.DeleteOptions, seen: KeyJson): Call {
-  // Delete a strong key unconditionally. In strong mode, a context would act as a condition.
-  if (seen.version !== undefined) return write("delete", target, { ...options, blind: true });
+export function removeSeen(target: BucketKey, options: T.DeleteOptions, seen: T.Got): Call {
+  // For a strong key, a context would be a condition. Of a document, it would leave newer fields behind.
+  const blind = write("delete", target, { ...options, blind: true });
+  if (seen.version !== undefined) return blind;
   if (options.opId !== undefined)
     throw invalid("a delete with an opId needs the context of its first attempt");
-  return { ...remove(target, { ...options, context: seen.context ?? "" }), unrepeatable: true };
+  if (options.ifExists && seen.values.length === 0) {
+    throw new ConflictError("conflict", "ifExists failed: the key has no value; nothing was applied");
+  }
+  const call = seen.siblings[0]?.isDocument ? blind : remove(target, { ...options, context: seen.context });
+  return { ...call, unrepeatable: true };
+}
+
+/** Returns the error of a delete that could not be sent. If it is a retry, its outcome is still unknown. */
+export function readFailure({ opId }: T.DeleteOptions, error: unknown): unknown {
+  return opId === undefined ? error : new UnknownOutcomeError(opId, error);
+}
+
+/** Whether a key has got a value since the read of its delete found none. */
+export function needsReadAgain({ unrepeatable, headers }: Call, result: unknown): boolean {
+  const isConflict = result instanceof ConflictError && result.code === "conflict";
+  return isConflict && unrepeatable === true && headers?.["x-quorate-context"] === "";
 }
 
 /** Builds the put of an update, keeping the newest sibling's content type and the latest expiry. */
 export function replace(target: BucketKey, value: unknown, options: T.PutOptions, old: T.Sibling[]): Call {
-  const [newest] = [...old].sort((a, b) => Number(b.writtenAt) - Number(a.writtenAt));
   const end = Math.max(...old.map((sibling) => Number(sibling.expiresAt ?? Infinity)));
-  const inherited = { contentType: newest?.contentType, ttl: end === Infinity ? 0 : undefined };
+  const ttl = options.ttl ?? (end === Infinity ? "never" : undefined);
   const expiresAt = options.ttl === undefined && Number.isFinite(end) ? end : undefined;
-  const call = put(target, value, { ...inherited, ...options, ttl: options.ttl ?? inherited.ttl });
+  const call = put(target, value, { contentType: old.at(-1)?.contentType, ...options, ttl });
   const keepsTtl = options.ttl === undefined && old.length > 0;
   const headers = { ...call.headers, "x-quorate-keep-ttl": keepsTtl ? "true" : undefined };
   return { ...call, headers, expiresAt, unrepeatable: true };
+}
+
+/** Builds the write of an edit, given the text of the whole document. */
+export function edit(target: BucketKey, text: string, options: T.EditOptions, seen: T.Got): Call {
+  const { context, siblings, version } = seen;
+  if (siblings.length === 0 && text === "{}") {
+    // The document stays missing. This delete removes nothing, and checks that it still is.
+    const call = write("delete", target, { ...options, ttl: undefined, ifMatch: context });
+    return { ...call, unrepeatable: true };
+  }
+  const typed = { ...options, contentType: siblings[0] ? siblings[0].contentType : "application/json" };
+  if (version !== undefined) return replace(target, text, { ...typed, ifMatch: context }, siblings);
+  const call = put(target, text, { ...typed, context });
+  return { ...call, headers: { ...call.headers, "x-quorate-edit": "true" }, unrepeatable: true };
 }
 
 export function adminCall(method: "PUT" | "DELETE", path: string, json?: string): Call {
@@ -86,23 +118,24 @@ export function adminCall(method: "PUT" | "DELETE", path: string, json?: string)
 export function write(
   op: string | undefined,
   { bucket, key }: BucketKey,
-  options: T.PutOptions & { by?: number | bigint; blind?: true },
+  options: T.PutOptions & T.PatchOptions & { by?: number | bigint; blind?: true },
 ): Call {
   const { by, blind, sort, w, pw, sites, sloppy, opId, context, ifMatch, ifAbsent, ifVersion } = options;
-  if ([context, ifAbsent, ifMatch !== undefined, ifVersion !== undefined].filter(Boolean).length > 1) {
-    throw invalid("give only one of context, ifMatch, ifAbsent and ifVersion");
+  const conditions = [ifAbsent, ifMatch !== undefined, ifVersion !== undefined].filter(Boolean).length;
+  if (conditions + Number(Boolean(context || options.ifExists)) > 1) {
+    throw invalid("give only one of context, ifMatch, ifAbsent and ifVersion; or ifExists and context");
   }
   const ttl = duration(options.ttl);
-  const hasCondition = ifAbsent || (ifMatch ?? ifVersion) !== undefined;
+  const resolve = options.resolve || undefined;
   return {
     method: "POST",
     path: `/kv/${bucket}`,
-    query: { key, op, by, blind, sort, w, pw, sites, sloppy, ttl, if_version: ifVersion },
+    query: { key, op, by, blind, sort, w, pw, sites, sloppy, ttl, resolve, if_version: ifVersion },
     headers: {
       "content-type": options.contentType || undefined,
       // Send even an empty context: it covers no version, which differs from sending no context.
-      "x-quorate-context": hasCondition ? undefined : context,
-      "if-match": ifMatch ? `"${ifMatch}"` : undefined,
+      "x-quorate-context": conditions > 0 ? undefined : context,
+      "if-match": ifMatch ? `"${ifMatch}"` : options.ifExists ? "*" : undefined,
       "if-none-match": ifAbsent || ifMatch === "" ? "*" : undefined,
     },
     opId,

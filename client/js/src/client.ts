@@ -6,16 +6,7 @@ import { adminCall, pathOf, LONG_POLL_MS } from "./calls.js";
 import * as check from "./validate.js";
 import type { OptionsArg } from "./validate.js";
 import { ConflictError, invalid, QuorateError, UnavailableError } from "./errors.js";
-import {
-  contains,
-  decodeVerbatim,
-  diff,
-  encode,
-  isPlain,
-  type JsonObject,
-  restoreNumberText,
-  setsNull,
-} from "./json.js";
+import { contains, encode, isPlain, type JsonObject, sourceTexts } from "./json.js";
 import { Listing, type Page } from "./listing.js";
 import { Lease, type Lock } from "./lock.js";
 import * as many from "./multi-key.js";
@@ -30,13 +21,13 @@ import * as wire from "./wire.js";
  * A client of one cluster. Create one per thread, and share it. An idle client lets the process exit.
  *
  * Each call tries other nodes until its timeout, and a write is applied once however often it is sent.
- * A call fails with a `QuorateError`. Only after an `UnknownOutcomeError` may a write have been applied.
+ * A call fails with a `QuorateError`. Only after an `UnknownOutcomeError` or a `BatchError` may a write have
+ * been applied.
  */
 export class Client {
   readonly #sender: Sender;
   /** Acquisitions and releases in progress. */
   readonly #lockTasks = new Set<Promise<unknown>>();
-  readonly #bucketsCheckedForSorting = new Set<string>();
 
   /** Takes the HTTP addresses of some nodes. It connects at the first call. */
   constructor(nodes: string | readonly string[], ...last: [options: T.ClientOptions]) {
@@ -96,51 +87,47 @@ export class Client {
   }
 
   /**
-   * Deletes the values that `context` covers. Without a context or condition, it reads the key first.
-   * It never deletes a whole collection. To do that, delete each of its `items` by its `sort`.
+   * Deletes the values that `context` covers. Without `context`, `ifMatch` or `ifVersion`, it reads first.
+   * An empty context fails if the key has a value, except in mode lww.
+   * To delete a collection, delete each of its `items` by its `sort`.
    */
   async delete(bucket: string, key: T.Bytes, ...last: OptionsArg<T.DeleteOptions>): Promise<T.Written> {
     const options = check.options(last, check.DELETE);
     const target = calls.target(bucket, key);
     if (!calls.needsRead(options)) return this.#write(calls.remove(target, options), options);
     const sendOptions = { ...options, began: now() };
-    const seen = await this.#read(target, sendOptions);
-    const written = await this.#write(calls.removeSeen(target, options, seen), sendOptions);
-    const mayMeanCollection = options.sort === undefined && wire.parseGot(seen).values.length === 0;
-    if (mayMeanCollection) await this.#warnIfSorted(bucket, sendOptions);
-    return written;
+    for (let round = 1; ; round++) {
+      const seen = await this.#read(target, sendOptions).catch((error) => {
+        throw calls.readFailure(options, error);
+      });
+      const call = calls.removeSeen(target, options, wire.parseGot(seen));
+      try {
+        return await this.#write(call, sendOptions);
+      } catch (error) {
+        if (!calls.needsReadAgain(call, error) || round === calls.DELETE_ROUNDS_MAX) throw error;
+      }
+      await sleep(backoff(round), [options.signal, this.#sender.closed]);
+    }
   }
 
-  /** Checks each bucket only once, so that deletes of missing keys stay cheap. */
-  async #warnIfSorted(bucket: string, sendOptions: SendOptions): Promise<void> {
-    if (this.#bucketsCheckedForSorting.has(bucket)) return;
-    this.#bucketsCheckedForSorting.add(bucket);
-    const call: Call = { method: "GET", path: pathOf("/v1/buckets", bucket), expect: "name" };
-    // The delete has succeeded, so it must not report an error.
-    const response = await this.#sender.send<{ sorted?: boolean }>(call, sendOptions).catch(() => undefined);
-    if (!response?.json.sorted) return;
-    const problem = `a delete without sort leaves the items of a collection in bucket "${bucket}"`;
-    console.warn(`quorate-client: ${problem}; list them with items, and delete each one`);
-  }
-
-  /** Reads any number of keys. Returns each key's `get` result or error, in input order. */
+  /** Reads any number of keys. Returns the results in input order, or throws `BatchError` if any fails. */
   async getMany(
     bucket: string,
     keys: Iterable<T.Bytes | T.GetEntry>,
     ...last: OptionsArg<T.GetManyOptions>
-  ): Promise<(T.Got | QuorateError)[]> {
+  ): Promise<T.Got[]> {
     return many.getMany(this.#sender, bucket, keys, check.options(last, check.GET_MANY));
   }
 
   /**
-   * Writes any number of distinct keys, not atomically. Returns each key's `put` result or error, in input
-   * order. Results are also returned after an abort, with the code `aborted` for unsent writes.
+   * Writes any number of distinct keys, not atomically. Returns the results in input order, or throws
+   * `BatchError` if any write fails. So does an abort, with the code `aborted` for unsent writes.
    */
   async putMany(
     bucket: string,
     entries: Iterable<T.PutEntry | readonly [key: T.Bytes, value: T.Bytes]>,
     ...last: OptionsArg<T.PutManyOptions>
-  ): Promise<(T.Written | QuorateError)[]> {
+  ): Promise<T.Written[]> {
     return many.putMany(this.#sender, bucket, entries, check.options(last, check.PUT_MANY));
   }
 
@@ -149,7 +136,7 @@ export class Client {
     bucket: string,
     entries: Iterable<T.PatchEntry | readonly [key: T.Bytes, fields: T.Patch]>,
     ...last: OptionsArg<T.PatchManyOptions>
-  ): Promise<(T.Written | QuorateError)[]> {
+  ): Promise<T.Written[]> {
     return many.patchMany(this.#sender, bucket, entries, check.options(last, check.PATCH_MANY));
   }
 
@@ -158,16 +145,16 @@ export class Client {
     bucket: string,
     keys: Iterable<T.Bytes | T.DeleteEntry>,
     ...last: OptionsArg<T.DeleteManyOptions>
-  ): Promise<(T.Written | QuorateError)[]> {
+  ): Promise<T.Written[]> {
     return many.deleteMany(this.#sender, bucket, keys, check.options(last, check.DELETE_MANY));
   }
 
   /**
    * Reads a key, and replaces its values with the result of `merge`. `merge` receives no value if the key is
-   * missing, and several after concurrent writes. It is called again if the key changes in between. Without
-   * the options `ttl` and `contentType`, the latest expiry and the newest value's type are kept. A `renew`
-   * between the read and the write is preserved. With siblings, a renewal can be lost if it is still in
-   * progress or on the other side of a network partition.
+   * missing, and several, oldest first, after concurrent writes. It is called again if the key changes in
+   * between. Without the options `ttl` and `contentType`, the latest expiry and the newest value's type are
+   * kept. A `renew` between the read and the write is preserved. With siblings, a renewal can be lost if it
+   * is still in progress or on the other side of a network partition.
    */
   async update(
     bucket: string,
@@ -188,7 +175,7 @@ export class Client {
       } catch (error) {
         const isUnavailable = error instanceof UnavailableError && error.code === "unavailable";
         if (!isUnavailable || version !== undefined) throw error;
-        // Too few replicas can check the condition. It only makes siblings rarer, so retry without it.
+        // Too few replicas can check the condition. Without it, a concurrent value becomes a sibling.
         return this.#write(put({ context }), { ...sendOptions, began: now() });
       }
     });
@@ -196,9 +183,11 @@ export class Client {
 
   /**
    * Reads a document, lets `change` alter it in place, and writes the fields that differ. A missing document
-   * is `{}`. `null` is a value; `delete` removes a field. A number keeps its text while it has the same value
-   * at the same place. Concurrent edits of other fields survive. In a strong bucket, the edit is atomic:
-   * `change` is called again if another writer was faster.
+   * is `{}`, and stays missing if it stays empty. `null` is a value; `delete` removes a field. A number keeps
+   * its text while it has the same value at the same place.
+   *
+   * `change` is called again if a field that it alters has changed in between, or if the document is gone.
+   * Concurrent edits of other fields survive. In a strong bucket, it is called again after any change.
    *
    * After `UnknownOutcomeError`, a second edit could apply the change twice. To make it safe to repeat in a
    * strong bucket, let `change` record an id in the document, and do nothing if that id is already there.
@@ -215,20 +204,11 @@ export class Client {
     const prepare = async (got: T.Got) => {
       const document = wire.documentOf<Shape>(got) ?? {};
       const result = await change(document);
-      const stored = decodeVerbatim(String(got.values[0] ?? "{}")) as object;
-      const edited = restoreNumberText(document, stored) as object;
-      const fields = diff(stored, edited);
-      if (Object.keys(fields).length === 0 && isPlain(result) && !contains(document, result)) {
+      const edited = encode(document);
+      if (edited === (sourceTexts.get(document) ?? "{}") && isPlain(result) && !contains(document, result)) {
         throw invalid("change must alter the document in place, not return another one");
       }
-      const seen = { ...options, context: got.context };
-      const patch = { ...calls.patch(target, fields, seen), unrepeatable: true };
-      if (!setsNull(fields, edited)) return patch;
-      // Only a put can store a null.
-      const contentType = got.siblings[0]?.contentType ?? "application/json";
-      // The node preserves a document's expiry, so only other modes need it copied.
-      const old = got.siblings.filter((sibling) => !sibling.isDocument);
-      return calls.replace(target, encode(edited), { ...seen, contentType }, old);
+      return calls.edit(target, edited, options, got);
     };
     return this.#readModifyWrite(target, options, prepare, (call, _, sendOptions) =>
       this.#write(call, sendOptions),
@@ -238,16 +218,16 @@ export class Client {
   /**
    * Sets a value's time to live, in milliseconds; throws `NotFoundError` if there is no value. It never
    * undoes a put or a delete. Modes lww and counter do not support it. With siblings, the result has the
-   * renewed value in `others`, and an empty context, because you may not have read that value.
+   * renewed value in `others`, and a context that does not cover it, because you may not have read it.
    */
   async renew(
     bucket: string,
     key: T.Bytes,
-    ttl: number,
+    ttl: T.Ttl,
     ...last: OptionsArg<T.WriteOptions>
   ): Promise<T.Written> {
     const options = check.options(last, check.WRITE);
-    check.duration(ttl, "ttl");
+    check.ttl(ttl, "ttl");
     return this.#write(calls.write("renew", calls.target(bucket, key), { ...options, ttl }), options);
   }
 
@@ -273,15 +253,13 @@ export class Client {
     const by = rest.length === 0 ? 1 : check.addend(given, "by");
     const options = check.options(last, check.CHANGE);
     const call = calls.write("increment", calls.target(bucket, key), { ...options, by });
-    const { text } = await this.#sender.send(call, options);
-    // Avoid `JSON.parse`, which rounds numbers above 2^53. All other `value` fields hold strings.
-    return BigInt(/"value":\s*(-?\d+)/.exec(text)?.[1] as string);
+    return BigInt((await this.#sender.send<wire.WrittenJson>(call, options)).json.value!);
   }
 
   /** Reads a counter, or a number in a strong key. A missing one is 0. */
   async counter(bucket: string, key: T.Bytes, ...last: OptionsArg<T.GetOptions>): Promise<bigint> {
     const text = (await this.get(bucket, key, ...last)).values.join(" ") || "0";
-    if (!/^-?\d+$/.test(text)) throw invalid("the key does not hold a single integer; read it with get");
+    if (!/^[+-]?\d+$/.test(text)) throw invalid("the key does not hold a single integer; read it with get");
     return BigInt(text);
   }
 

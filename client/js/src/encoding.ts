@@ -71,7 +71,7 @@ export function encodeSingle({ call, opId, ttl, retryFlag }: Operation, timeout:
     if (!isExpectedResponse(call, status, json)) return [classifyReply(reply)];
     // Strip the weak marker that a proxy adds to the ETag when it compresses a response.
     const etag = header("etag")?.replace(/^W\//, "");
-    return [{ json, text, etag, resent: header("x-quorate-resent") !== undefined }];
+    return [{ json, etag, resent: header("x-quorate-resent") !== undefined }];
   };
   return { request: { method: call.method, url: call.path + search, headers, body: call.body }, decode };
 }
@@ -85,8 +85,7 @@ export function encodeBatch(operations: Operation[], timeout: number): EncodedRe
     }
     return operations.map(({ call }, at) => {
       const json = results[at];
-      if (isExpectedResponse(call, json?.status, json))
-        return { json, text: "", resent: json.resent === true };
+      if (isExpectedResponse(call, json?.status, json)) return { json, resent: json.resent === true };
       return classifyError(json?.error) ?? classifyReply(reply);
     });
   };
@@ -106,7 +105,8 @@ function batchJson({ call, opId, retryFlag }: Operation): object {
     value_base64: body && toBase64(body),
     content_type: headers["content-type"],
     context: headers["x-quorate-context"],
-    if_match: headers["if-match"]?.slice(1, -1),
+    if_match: headers["if-match"]?.slice(1, -1) || undefined,
+    if_exists: headers["if-match"] === "*" || undefined,
     if_absent: headers["if-none-match"] && true,
     op_id: opId,
     retry: retryFlag,

@@ -15,8 +15,8 @@ export const withoutOutcome = (error: Error) => textsWithoutOutcome.get(error) ?
 export class QuorateError extends Error {
   /** The error code, as in the HTTP API and the CLI (such as `unknown_bucket`), or a client-side code. */
   readonly code: string;
-  /** `"no"`: this call certainly changed nothing. Only an {@link UnknownOutcomeError} says `"maybe"`. */
-  readonly applied: "no" | "maybe" = "no";
+  /** `"no"`: this call certainly changed nothing. See {@link UnknownOutcomeError} and {@link BatchError}. */
+  readonly applied: "no" | "maybe" | "partly" = "no";
   /** Why a node rejected the call, such as `read_quorum`, where `code` is not specific enough. */
   readonly causeCode?: string | undefined;
 
@@ -45,6 +45,34 @@ export class UnknownOutcomeError extends QuorateError {
     const options = { cause, causeCode: cause instanceof QuorateError ? cause.causeCode : undefined };
     super("unknown_outcome", `the write may have been applied; ${advice}. Last failure: ${last}`, options);
     this.opId = opId;
+  }
+}
+
+/**
+ * Some keys of a call with many keys have failed. The others have succeeded, and are not undone.
+ * `code` is `unknown_outcome` if any write has that outcome, and otherwise that of the first failure.
+ */
+export class BatchError<Result = unknown> extends QuorateError {
+  /** `"maybe"` if any write has an unknown outcome; otherwise `"partly"` if any was applied. */
+  override readonly applied: QuorateError["applied"];
+  /** Each key's result or error, in input order. An `UnknownOutcomeError` has its own `opId`. */
+  declare readonly results: (Result | QuorateError)[];
+
+  constructor(results: (Result | QuorateError)[], { areWrites }: { areWrites: boolean }) {
+    const failures = results.filter((result) => result instanceof QuorateError);
+    const unknown = failures.filter(({ applied }) => applied === "maybe");
+    const applied = areWrites ? results.length - failures.length : 0;
+    const counts = `writes applied: ${applied}, with an unknown outcome: ${unknown.length}`;
+    const outcome = applied + unknown.length > 0 ? counts : "nothing was applied";
+    const cause = (unknown[0] ?? failures[0])!;
+    const message =
+      `${failures.length} of ${results.length} keys failed (${outcome}). This error's results has each ` +
+      "key's result or error; repeat only those that failed. " +
+      `Entry ${results.indexOf(cause)}: ${cause.message}`;
+    super(cause.code, message, { cause, causeCode: cause.causeCode });
+    this.applied = unknown.length > 0 ? "maybe" : applied > 0 ? "partly" : "no";
+    // Not enumerable, so that logging the error does not print the values that were read.
+    Object.defineProperty(this, "results", { value: results });
   }
 }
 

@@ -5,6 +5,7 @@
 export { Client } from "./client.js";
 export {
   BadAnswerError,
+  BatchError,
   ConflictError,
   DeniedError,
   InvalidError,

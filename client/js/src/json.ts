@@ -1,4 +1,4 @@
-// JSON with lossless numbers, and the merge patch (RFC 7396) between two documents.
+// JSON with lossless numbers.
 
 import { invalid } from "./errors.js";
 
@@ -18,6 +18,10 @@ export class Decimal {
 
   toString(): string {
     return this.digits;
+  }
+
+  toJSON(): unknown {
+    return (JSON as JSON & { rawJSON(text: string): unknown }).rawJSON(this.digits);
   }
 }
 
@@ -42,69 +46,67 @@ function numberOf(digits: string): number | bigint | Decimal {
 }
 
 /** Throws `SyntaxError`, as `JSON.parse` does. */
-export function decode(text: string, parse = numberOf): Json {
+export function decode(text: string): Json {
   const revive = (_: string, value: unknown, context?: { source: string }) =>
-    typeof value === "number" ? parse(context!.source) : value;
+    typeof value === "number" ? numberOf(context!.source) : value;
   return JSON.parse(text, revive);
 }
 
-/** Decodes each number as a `Decimal`, which preserves its source text. */
-export const decodeVerbatim = (text: string) => decode(text, (digits) => new Decimal(digits));
+/** The text that each result of `documentOf` was decoded from. */
+export const sourceTexts = new WeakMap<object, string>();
 
-/** Returns `edited` with each unchanged number restored to its source text in `verbatim`. */
-export function restoreNumberText(edited: unknown, verbatim: unknown): unknown {
-  if (verbatim instanceof Decimal) return Object.is(edited, numberOf(verbatim.digits)) ? verbatim : edited;
-  if (Array.isArray(edited) && Array.isArray(verbatim)) {
-    return edited.map((one, at) => restoreNumberText(one, verbatim[at]));
+/** Whether a number would be written as an integer, although its last digits may have been rounded. */
+export const isRoundedInteger = (value: unknown) =>
+  typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER && Math.abs(value) < 1e21;
+
+/** Splits the text of a valid JSON object or array into the texts of its fields or elements. */
+function partsOf(text: string): Map<string, string> {
+  const parts = new Map<string, string>();
+  let [depth, start] = [0, 1];
+  let name: string | undefined;
+  for (const { 0: token, index } of text.matchAll(/"[^"\\]*(?:\\.[^"\\]*)*"|[{}[\]:,]/g)) {
+    if (depth === 1 && ":,]}".includes(token)) {
+      const part = text.slice(start, index).trim();
+      if (token === ":") name = JSON.parse(part);
+      else if (part) parts.set(name ?? String(parts.size), part);
+      start = index + 1;
+    }
+    depth += Number("{[".includes(token)) - Number("]}".includes(token));
   }
-  if (!isPlain(edited) || !isPlain(verbatim)) return edited;
-  return Object.fromEntries(
-    Object.entries(edited).map(([name, one]) => [name, restoreNumberText(one, verbatim[name])]),
-  );
+  return parts;
 }
 
-/** Encodes JSON. Rejects values that `JSON.stringify` would drop or turn into a field-removing `null`. */
-export function encode(value: unknown, path: string[] = []): string {
+/**
+ * Encodes JSON. Rejects values that `JSON.stringify` would drop, round, or turn into a field-removing `null`.
+ * Whatever is as in the JSON text `stored` keeps that text, by which a node tells what has changed.
+ */
+export function encode(
+  value: unknown,
+  stored = sourceTexts.get(value as object),
+  path: string[] = [],
+): string {
   if (path.length > DEPTH_MAX) throw invalid(`/${path[0]} is nested too deeply, or contains itself`);
+  const isArray = Array.isArray(value);
+  if (isArray || isPlain(value)) {
+    const old = stored?.startsWith(isArray ? "[" : "{") ? partsOf(stored) : undefined;
+    const entries = Object.entries(isArray ? Array.from(value) : value);
+    const parts = entries.map(([name, one]) => [name, encode(one, old?.get(name), [...path, name])] as const);
+    if (old?.size === parts.length && parts.every(([name, text]) => old.get(name) === text)) return stored!;
+    if (isArray) return `[${parts.map(([, text]) => text)}]`;
+    return `{${parts.map(([name, text]) => `${JSON.stringify(name)}:${text}`)}}`;
+  }
+  if (stored !== undefined && !/^[[{]/.test(stored) && Object.is(value, decode(stored))) return stored;
   if (typeof value === "bigint" || value instanceof Decimal) return String(value);
+  if (isRoundedInteger(value)) {
+    throw invalid(`the number at /${path.join("/")} may have lost digits; pass a bigint or a Decimal`);
+  }
   if (value === null || ["string", "boolean"].includes(typeof value) || Number.isFinite(value)) {
     return JSON.stringify(value);
-  }
-  if (Array.isArray(value)) return `[${Array.from(value, (one, at) => encode(one, [...path, String(at)]))}]`;
-  if (isPlain(value)) {
-    const field = (name: string) => `${JSON.stringify(name)}:${encode(value[name], [...path, name])}`;
-    return `{${Object.keys(value).map(field)}}`;
   }
   const what = value === undefined || typeof value === "number" ? value : value.constructor?.name;
   throw invalid(`JSON cannot hold the ${what} at /${path.join("/")}; convert it, or leave it out`);
 }
 
-/** True if `patch` would remove a field that is `null` in `edited`. */
-export function setsNull(patch: unknown, edited: unknown): boolean {
-  if (!isPlain(patch) || !isPlain(edited)) return patch === null;
-  const fields = Object.entries(edited);
-  return fields.some(([name, one]) => Object.hasOwn(patch, name) && setsNull(patch[name], one));
-}
-
 /** True if `part` is the document itself, or one of its nested objects. */
 export const contains = (document: unknown, part: object): boolean =>
   document === part || (isPlain(document) && Object.values(document).some((one) => contains(one, part)));
-
-/** Returns the patch that names only the fields that differ. */
-export function diff(old: object, edited: object, path: string[] = []): object {
-  // Use maps instead of objects, because a field may be named `__proto__`.
-  const before = new Map(Object.entries(old));
-  const patch = new Map<string, unknown>(Object.keys(old).map((name) => [name, null]));
-  for (const [name, value] of Object.entries(edited)) {
-    const oldValue = before.get(name);
-    const fieldPath = [...path, name];
-    patch.delete(name);
-    if (isPlain(oldValue) && isPlain(value)) {
-      const inner = diff(oldValue, value, fieldPath);
-      if (Object.keys(inner).length > 0) patch.set(name, inner);
-    } else if (oldValue === undefined || encode(oldValue, fieldPath) !== encode(value, fieldPath)) {
-      patch.set(name, value);
-    }
-  }
-  return Object.fromEntries(patch);
-}

@@ -1,5 +1,6 @@
 // A lock is a strong key that exists while it is held. Its TTL is the lease, and the version of the acquiring
-// write is the fencing token. `quorate lock` and the Rust client use the same format.
+// write is the fencing token. `quorate lock` and the Rust client use the same format. In a sorted bucket,
+// the lock is the key's item with the empty sort key.
 
 import * as calls from "./calls.js";
 import { ConflictError, invalid, LockLostError, UnavailableError, UnknownOutcomeError } from "./errors.js";
@@ -66,18 +67,21 @@ export class Lease {
 
   async renew(shouldRetry: () => boolean): Promise<void> {
     const sentAt = performance.now();
-    const call = calls.put(this.target, this.#holder, { ifVersion: this.version, ttl: this.length });
-    this.version = await this.#retryWrite(call, shouldRetry);
+    this.version = await this.#retryWrite(this.#put(this.version), shouldRetry);
     this.sentAt = sentAt;
   }
 
   /** Deletes only this holder's version: if the lease has expired, another client may hold the lock. */
   async release(): Promise<void> {
-    await this.#retryWrite(calls.remove(this.target, { ifVersion: this.version }), () => false);
+    await this.#retryWrite(calls.remove(this.target, { sort: "", ifVersion: this.version }), () => false);
+  }
+
+  #put(ifVersion: number): Call {
+    return calls.put(this.target, this.#holder, { sort: "", ifVersion, ttl: this.length });
   }
 
   async #waitUntilFree(deadline: number): Promise<void> {
-    const read = calls.read(this.target, {});
+    const read = calls.read(this.target, { sort: "" });
     let got = parseGot((await this.sender.send<KeyJson>(read, this.options)).json);
     if (got.version === undefined) throw invalid(`a lock needs a strong bucket, not "${this.target.bucket}"`);
     while (got.values.length > 0) {
@@ -92,7 +96,7 @@ export class Lease {
   /** Tries to acquire the lock once. Returns undefined if the caller should retry. */
   async #tryAcquire(): Promise<Lock | undefined> {
     // Unlike ifAbsent, this fails if the bucket has been replaced by one that is not strong.
-    const call = calls.put(this.target, this.#holder, { ifVersion: 0, ttl: this.length });
+    const call = this.#put(0);
     call.onIdAssigned = () => (this.sentAt = performance.now());
     try {
       this.version = await this.sender.send<KeyJson>(call, this.options).then(

@@ -3,10 +3,11 @@
 import { isBytes, toBase64 } from "./bytes.js";
 import * as calls from "./calls.js";
 import * as check from "./validate.js";
-import { invalid, QuorateError } from "./errors.js";
+import { BatchError, invalid, QuorateError } from "./errors.js";
 import type { Call, CallOutcome } from "./operation.js";
+import { backoff } from "./retry.js";
 import type { Sender } from "./sender.js";
-import { now } from "./time.js";
+import { now, sleep } from "./time.js";
 import type * as T from "./types.js";
 import { parseGot, type KeyJson, type WrittenJson, parseWritten } from "./wire.js";
 
@@ -15,7 +16,8 @@ export async function getMany(sender: Sender, bucket: string, keys: unknown, opt
   const reads = entries.map((entry) => calls.read(entry, { ...options, ...entry }));
   const outcomes = await sender.sendMany<KeyJson>(reads, options);
   options.signal?.throwIfAborted();
-  return outcomes.map((outcome) => resultOf(outcome, parseGot));
+  const results = outcomes.map((outcome) => resultOf(outcome, parseGot));
+  return allOrThrow(results, { areWrites: false });
 }
 
 export function putMany(sender: Sender, bucket: string, given: unknown, options: T.PutManyOptions) {
@@ -38,34 +40,45 @@ export async function deleteMany(
 ) {
   const own = distinct(entriesOf<T.DeleteEntry>(bucket, keys, check.DELETE_ENTRY));
   const entries = own.map((entry) => ({ ...options, ...entry }));
-  const deletes = new Map<object, Call>(entries.map((entry) => [entry, calls.remove(entry, entry)]));
-  const outcomes = new Map<object, CallOutcome<WrittenJson>>();
+  const results = new Map<object, T.Written | QuorateError>();
   const sendOptions = { ...options, began: now() };
-
-  const unread = entries.filter(calls.needsRead);
-  const reads = unread.map((entry) => calls.read(entry, entry));
-  const seen = await sender.sendMany<KeyJson>(reads, sendOptions);
   options.signal?.throwIfAborted();
-  for (const [at, entry] of unread.entries()) {
-    const read = seen[at]!;
-    if ("error" in read) {
-      deletes.delete(entry);
-      outcomes.set(entry, read);
-    } else {
-      deletes.set(entry, calls.removeSeen(entry, entry, read.json));
+  let pending = entries;
+  for (let round = 0; pending.length > 0 && round < calls.DELETE_ROUNDS_MAX; round++) {
+    if (round > 0) await sleep(backoff(round), []);
+    const deletes = new Map(pending.map((entry) => [entry, calls.remove(entry, entry)]));
+    const unread = pending.filter(calls.needsRead);
+    const reads = unread.map((entry) => calls.read(entry, entry));
+    const seen = await sender.sendMany<KeyJson>(reads, sendOptions);
+    for (const [at, entry] of unread.entries()) {
+      try {
+        const got = resultOf(seen[at]!, parseGot);
+        if (got instanceof QuorateError) throw got;
+        deletes.set(entry, calls.removeSeen(entry, entry, got));
+      } catch (error) {
+        deletes.delete(entry);
+        results.set(entry, calls.readFailure(entry, error) as QuorateError);
+      }
     }
+    const written = await sender.sendMany<WrittenJson>([...deletes.values()], sendOptions);
+    pending = [...deletes.keys()];
+    pending.forEach((entry, at) => results.set(entry, resultOf(written[at]!, parseWritten)));
+    pending = pending.filter((entry) => calls.needsReadAgain(deletes.get(entry)!, results.get(entry)));
   }
-
-  const written = await sender.sendMany<WrittenJson>([...deletes.values()], sendOptions);
-  [...deletes.keys()].forEach((entry, at) => outcomes.set(entry, written[at]!));
-  return entries.map((entry) => resultOf(outcomes.get(entry)!, parseWritten));
+  const ordered = entries.map((entry) => results.get(entry)!);
+  return allOrThrow(ordered, { areWrites: true });
 }
 
 async function writeAll(sender: Sender, writes: Call[], options: T.CallOptions) {
   options.signal?.throwIfAborted();
-  return (await sender.sendMany<WrittenJson>(writes, options)).map((outcome) =>
-    resultOf(outcome, parseWritten),
-  );
+  const outcomes = await sender.sendMany<WrittenJson>(writes, options);
+  const results = outcomes.map((outcome) => resultOf(outcome, parseWritten));
+  return allOrThrow(results, { areWrites: true });
+}
+
+function allOrThrow<Result>(results: (Result | QuorateError)[], kind: { areWrites: boolean }): Result[] {
+  if (results.some((result) => result instanceof QuorateError)) throw new BatchError(results, kind);
+  return results as Result[];
 }
 
 function fromPairs(given: unknown): unknown[] {
@@ -82,6 +95,7 @@ function entriesOf<Entry extends T.GetEntry>(bucket: string, given: unknown, rul
   });
 }
 
+/** A node sees only one batch at a time, so it cannot check a whole call. */
 function distinct<Entry extends T.GetEntry>(entries: Entry[]): Entry[] {
   const names = new Set<string>();
   for (const [at, { key, sort = "" }] of entries.entries()) {

@@ -131,6 +131,8 @@ export class Nodes implements WatchedNodes {
   /** Refreshes the site, time and node list if necessary. On a failure, the caller tries another node. */
   async prepare(node: Node, options: { needsTime: boolean; limit: number; signals: Signals } & Extension) {
     const { needsTime, limit, limitMax, signals } = options;
+    // The choice of an operation id depends on which connections are open.
+    if (needsTime) await (await this.#transport).dropClosed?.();
     if (this.#listedAt !== undefined && (!needsTime || this.opIds.isFresh())) {
       if (!this.#discovers || performance.now() < this.#listedAt + NODE_LIST_TTL_MS) return undefined;
       this.#listedAt = performance.now(); // Concurrent calls keep using the old list.
@@ -233,6 +235,7 @@ export class Nodes implements WatchedNodes {
     if (reply === undefined) return fail(await this.#timeoutError(node, deadline() - began));
     // A 401 may come from another cluster, so ignore its time and site.
     if ("error" in reply || reply.status === 401) return reply;
+    this.opIds.isConnected = reply.isConnected;
     this.opIds.observeTime(reply.header("x-quorate-time"), sent);
     if (node.isSeed) this.#learnSite(reply.header("x-quorate-site"));
     return reply;

@@ -35,7 +35,6 @@ export interface Call {
 export interface NodeResponse<Json = unknown> {
   /** Undefined only for the statuses 204 and 304. */
   json: Json;
-  text: string;
   etag?: string;
   /** Whether the cluster itself retried the write. */
   resent: boolean;

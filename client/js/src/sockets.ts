@@ -58,6 +58,15 @@ export function socketTransport(ca: string | undefined, maxConnections: number):
   for (const agent of [plain, secure]) agent.on("free", (socket: Socket) => socket.on("data", closeIdle));
   let lastSent = 0;
 
+  const dropClosed = async () => {
+    if (performance.now() - lastSent > RECHECK_SOCKETS_MS) {
+      // Yield twice, so that the event loop polls for I/O and drops sockets that the peer has closed.
+      await nextTurn();
+      await nextTurn();
+    }
+    lastSent = performance.now();
+  };
+
   const send = ({ url, method, headers, body }: HttpRequest, onProgress: OnProgress): Exchange => {
     const isSecure = url.startsWith("https:");
     let request: http.ClientRequest | undefined;
@@ -65,13 +74,8 @@ export function socketTransport(ca: string | undefined, maxConnections: number):
     let isResponding = false;
     let isOver = false;
     const receive = async (): Promise<Reply> => {
-      if (performance.now() - lastSent > RECHECK_SOCKETS_MS) {
-        // Yield twice, so that the event loop polls for I/O and drops sockets that the peer has closed.
-        await nextTurn();
-        await nextTurn();
-        if (isOver) throw new Error("cancelled");
-      }
-      lastSent = performance.now();
+      await dropClosed();
+      if (isOver) throw new Error("cancelled");
       const agent = isSecure ? secure : plain;
       const sent = (request = (isSecure ? https : http).request(url, { method, headers, agent }));
       sent.on("socket", (socket) => {
@@ -95,7 +99,7 @@ export function socketTransport(ca: string | undefined, maxConnections: number):
     return { reply: receive(), mayBeSent: () => isConnected, isResponding: () => isResponding, cancel };
   };
   const awaitsDns = (url: string) => resolver.isUnresolved(new URL(url).hostname);
-  return { send, awaitsDns, close: () => [plain, secure].forEach((agent) => agent.destroy()) };
+  return { send, awaitsDns, dropClosed, close: () => [plain, secure].forEach((agent) => agent.destroy()) };
 }
 
 /** Closes an idle socket that receives data, which means that the peer is about to close it. */
@@ -107,6 +111,8 @@ function readReply(request: http.ClientRequest, onProgress: OnProgress): Promise
   return new Promise((resolve, reject) => {
     request.on("error", reject).on("response", (response) => {
       const header = (name: string) => response.headers[name]?.toString();
+      const { socket } = response;
+      const isConnected = () => socket.readable && socket.writable;
       const total = Number(header("content-length"));
       let received = 0;
       let text = "";
@@ -118,7 +124,7 @@ function readReply(request: http.ClientRequest, onProgress: OnProgress): Promise
           onProgress(received / total);
         })
         .on("error", reject)
-        .on("end", () => resolve({ status: response.statusCode ?? 0, header, text }));
+        .on("end", () => resolve({ status: response.statusCode ?? 0, header, text, isConnected }));
     });
   });
 }

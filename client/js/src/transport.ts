@@ -25,6 +25,8 @@ export interface Reply {
   status: number;
   header(name: string): string | undefined;
   text: string;
+  /** Whether the connection that carried the reply is still open. `fetch` cannot tell. */
+  isConnected?: () => boolean;
 }
 
 export interface Exchange {
@@ -41,6 +43,8 @@ export interface Transport {
   send(request: HttpRequest, onProgress: OnProgress): Exchange;
   /** True while the host of `url` has no address and is being looked up. `fetch` cannot tell. */
   awaitsDns?(url: string): boolean;
+  /** Notices the connections that were closed while the event loop was not running. */
+  dropClosed?(): Promise<void>;
   close(): void;
 }
 

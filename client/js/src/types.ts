@@ -5,6 +5,9 @@ import type { Json } from "./json.js";
 /** A key, sort key or value. Text is sent as UTF-8. */
 export type Bytes = string | Uint8Array;
 
+/** A time to live in milliseconds, above 0, or "never" for no expiry. */
+export type Ttl = number | "never";
+
 export interface ClientOptions {
   /** A bearer token, from `quorate tls token`. */
   token: string;
@@ -38,7 +41,7 @@ export interface CallOptions {
 }
 
 export interface KeyOptions extends CallOptions {
-  /** The sort key of an item, in a sorted bucket. */
+  /** The sort key of an item. A sorted bucket requires it. */
   sort?: Bytes;
   /** The number of sites that must reach the quorum. */
   sites?: number | "all";
@@ -62,7 +65,7 @@ export interface WriteOptions extends KeyOptions {
   opId?: string;
 }
 
-/** The context or precondition of a write. Conditions are exact only in strong buckets. */
+/** The context or condition of a write. Conditions are exact on a healthy cluster, and for strong keys. */
 export interface Conditions {
   /**
    * The context from an earlier read or write. The write replaces the values that it covers, and no others.
@@ -73,13 +76,15 @@ export interface Conditions {
   ifMatch?: string;
   /** Fails if the key has a value. */
   ifAbsent?: boolean;
+  /** Fails if the key has no value. Unlike the other conditions, it can be combined with `context`. */
+  ifExists?: boolean;
   /** Fails if a strong key has another version; 0 means no value. */
   ifVersion?: number;
 }
 
 export interface Expiry {
-  /** The time to live in milliseconds; 0 means no expiry. Defaults to the bucket's TTL. */
-  ttl?: number;
+  /** Defaults to the bucket's TTL. */
+  ttl?: Ttl;
 }
 
 export interface PutOptions extends WriteOptions, Conditions, Expiry {
@@ -89,15 +94,18 @@ export interface PutOptions extends WriteOptions, Conditions, Expiry {
 
 /** A merge patch (RFC 7396): a plain object of `Json` values, or its text. `null` removes a field. */
 export type Patch = object | Bytes;
-export type PatchOptions = Omit<PutOptions, "contentType">;
+export interface PatchOptions extends Omit<PutOptions, "contentType"> {
+  /** With `context` or `ifMatch`, a document's `conflicts` remain. This ends those of the patch's fields. */
+  resolve?: boolean;
+}
 export type EditOptions = Omit<UpdateOptions, "contentType">;
 
 export type DeleteOptions = WriteOptions & Pick<GetOptions, "r"> & Omit<Conditions, "ifAbsent">;
 
 export type UpdateOptions = GetOptions & Omit<PutOptions, keyof Conditions | "opId">;
 
-export type ChangeOptions = WriteOptions & Expiry;
-export type AddOptions = Omit<ChangeOptions, "sort">;
+export type ChangeOptions = WriteOptions & Expiry & Pick<Conditions, "ifExists">;
+export type AddOptions = Omit<ChangeOptions, "sort" | "ifExists">;
 export type RemoveOptions = Omit<DeleteOptions, "sort">;
 
 /** A key in a multi-key call, with the sort key if it names an item. */
@@ -110,8 +118,8 @@ export interface PutEntry extends GetEntry, Conditions, Pick<PutOptions, "ttl" |
   value: Bytes;
 }
 
-export type PatchEntry = Omit<PutEntry, "value" | "contentType"> & { value: Patch };
-export type DeleteEntry = GetEntry & Pick<DeleteOptions, "context" | "ifMatch" | "ifVersion" | "opId">;
+export type PatchEntry = Omit<PutEntry, "value" | "contentType"> & { value: Patch; resolve?: boolean };
+export type DeleteEntry = GetEntry & Omit<Conditions, "ifAbsent"> & Pick<WriteOptions, "opId">;
 
 export type GetManyOptions = Omit<GetOptions, "sort">;
 /** `ttl` and `contentType` are defaults, which each entry may override. */
@@ -149,15 +157,12 @@ export interface WaitItemsOptions extends RangeOptions {
 
 /** Give `eq`, or a range, or `skipped`. The whole index is `{ from: "" }`. */
 export interface FindOptions extends Omit<RangeOptions, "prefix" | "from" | "to"> {
-  /** The exact term. Give a number with more than 15 digits as a bigint, because JavaScript rounds it. */
+  /** The exact term. Give a number with more than 15 digits as a bigint or a string. */
   eq?: Bytes | number | bigint;
   prefix?: Bytes;
   from?: Bytes | number | bigint;
   to?: Bytes | number | bigint;
-  /**
-   * Finds the keys that could not be fully indexed, and that other queries may miss: the value is not JSON or
-   * exceeds 256 KiB, or the field has the wrong type or over 64 elements.
-   */
+  /** Finds the keys whose value is not JSON, or whose field has the wrong type. */
   skipped?: boolean;
 }
 
@@ -194,7 +199,7 @@ export interface Sibling {
 
 /** The state of a key. */
 export interface Got {
-  /** Empty if the key is missing or deleted; several values after concurrent writes. */
+  /** Empty if the key is missing or deleted; several values, oldest first, after concurrent writes. */
   values: Buffer[];
   /** The same values with their metadata. */
   siblings: Sibling[];
@@ -220,11 +225,11 @@ export interface Name {
 export interface Item extends Name, Got {}
 
 export interface Written {
-  /** The context for the key's next write. Empty if there are `others`: read the key first in that case. */
+  /** The context for the key's next write. It covers no value that the writer has not seen. */
   context: string;
   /** Sibling values from concurrent writers. For a document, the merged document. */
   others: Buffer[];
-  /** True if `others` did not fit into the response. It and `context` are then empty, so read first. */
+  /** True if `others` is empty only because the values did not fit into the response. */
   valuesOmitted: boolean;
   /** The new version of a strong key. */
   version: number | undefined;
@@ -254,8 +259,8 @@ export interface BucketSettings {
   mode?: "siblings" | "document" | "lww" | "counter" | "strong";
   /** Whether keys are collections. Fixed when the bucket is created. */
   sorted?: boolean;
-  /** The default time to live in milliseconds; 0 means no expiry. */
-  ttl?: number;
+  /** The default time to live. */
+  ttl?: Ttl;
   /** How long the feed retains changes, in milliseconds; 0 disables the feed. */
   feed?: number;
   /** Changing `placement` or `n` requires a ring change. */
@@ -279,4 +284,6 @@ export interface IndexSettings {
 
 export interface Bucket extends BucketSettings {
   name: string;
+  /** The default time to live in milliseconds; 0 if there is none. */
+  ttl?: number;
 }

@@ -5,7 +5,7 @@
 
 import { type Binary, bytes, isBytes } from "./bytes.js";
 import { invalid } from "./errors.js";
-import { encode, isPlain } from "./json.js";
+import { encode, isPlain, isRoundedInteger } from "./json.js";
 import type * as T from "./types.js";
 
 /** Validates an argument and returns it, as a copy if it is mutable. Throws `InvalidError`. */
@@ -50,7 +50,10 @@ function sizedBytes(min: number, max: number): Rule<Binary> {
 }
 
 function numberOr(other: Rule): Rule {
-  return (given, name) => (Number.isFinite(given) || typeof given === "bigint" ? given : other(given, name));
+  return (given, name) => {
+    if (isRoundedInteger(given)) throw invalid(`${name} may have lost digits; pass a bigint or a string`);
+    return Number.isFinite(given) || typeof given === "bigint" ? given : other(given, name);
+  };
 }
 
 /** Bucket and index names appear in the path, where proxies resolve `.` and `..`, and `_batch` is a route. */
@@ -59,7 +62,11 @@ export const key = sizedBytes(1, 4_096);
 export const sort = sizedBytes(0, 4_096);
 /** A node closes the connection on a larger value, which would look like a lost response. */
 export const value = sizedBytes(0, 4 << 20);
-export const duration = rule<number>("a non-negative number of milliseconds", (given) => isBetween(given, 0));
+const duration = rule<number>("a non-negative number of milliseconds", (given) => isBetween(given, 0));
+export const ttl = rule<T.Ttl>(
+  'a number of milliseconds above 0, or "never"',
+  (given) => given === "never" || (given !== 0 && isBetween(given, 0)),
+);
 export const callback = rule("a function", (given) => typeof given === "function");
 export const addend = rule<number | bigint>(
   "a whole number below 2^53, or a bigint of 64 bits",
@@ -116,20 +123,20 @@ const sites = optional(rule('a number or "all"', (given) => given === "all" || N
 const opId = optional(text("the opId of an error", /^(-?[0-9a-f]){32}$/i));
 const contentType = optional(text("up to 255 printable ASCII characters", /^[ -~]{0,255}$/));
 const QUORUM = { ...CALL, sites, w: replicas, pw: replicas, sloppy: optional(flag) };
-const CONDITIONS = { ifMatch: opaque, ifVersion: integer(0) };
+const CONDITIONS = { ifMatch: opaque, ifExists: flag, ifVersion: integer(0) };
 /** An undefined context, as in a loop's first put, counts as empty, so it cannot overwrite a strong key. */
 const contextOrEmpty: Rule = (given = "", name) => opaque(given, name);
 const PUT_PER_KEY = { ...CONDITIONS, sort, opId, context: contextOrEmpty, ifAbsent: flag };
-const PATCH_PER_KEY = { ...PUT_PER_KEY, context: opaque };
+const PATCH_PER_KEY = { ...PUT_PER_KEY, context: opaque, resolve: flag };
 const DELETE_PER_KEY = { ...CONDITIONS, opId, context: opaque };
 
 export const GET_MANY: Rules<T.GetManyOptions> = { ...CALL, sites, r: replicas, pr: replicas };
-export const PUT_MANY: Rules<T.PutManyOptions> = { ...QUORUM, ttl: duration, contentType };
-export const PATCH_MANY: Rules<T.PatchManyOptions> = { ...QUORUM, ttl: duration };
+export const PUT_MANY: Rules<T.PutManyOptions> = { ...QUORUM, ttl, contentType };
+export const PATCH_MANY: Rules<T.PatchManyOptions> = { ...QUORUM, ttl };
 export const DELETE_MANY: Rules<T.DeleteManyOptions> = { ...QUORUM, r: replicas };
 export const GET_ENTRY: Rules<T.GetEntry> = { key, sort };
-export const PUT_ENTRY: Rules<T.PutEntry> = { key, value, ...PUT_PER_KEY, ttl: duration, contentType };
-export const PATCH_ENTRY: Rules<T.PatchEntry> = { key, value: patch, ...PATCH_PER_KEY, ttl: duration };
+export const PUT_ENTRY: Rules<T.PutEntry> = { key, value, ...PUT_PER_KEY, ttl, contentType };
+export const PATCH_ENTRY: Rules<T.PatchEntry> = { key, value: patch, ...PATCH_PER_KEY, ttl };
 export const DELETE_ENTRY: Rules<T.DeleteEntry> = { key, sort, ...DELETE_PER_KEY };
 
 export const GET: Rules<T.GetOptions> = { ...GET_MANY, sort };
@@ -140,8 +147,8 @@ export const REMOVE: Rules<T.RemoveOptions> = { ...DELETE_MANY, ...DELETE_PER_KE
 export const DELETE: Rules<T.DeleteOptions> = { ...REMOVE, sort };
 export const UPDATE: Rules<T.UpdateOptions> = { ...GET, ...PUT_MANY };
 export const WRITE: Rules<T.WriteOptions> = { ...QUORUM, sort, opId };
-export const ADD: Rules<T.AddOptions> = { ...QUORUM, opId, ttl: duration };
-export const CHANGE: Rules<T.ChangeOptions> = { ...ADD, sort };
+export const ADD: Rules<T.AddOptions> = { ...QUORUM, opId, ttl };
+export const CHANGE: Rules<T.ChangeOptions> = { ...ADD, sort, ifExists: flag };
 export const WAIT: Rules<T.WaitOptions> = { ...GET, unless: optional(opaque) };
 
 export const LIST: Rules<T.ListOptions> = {
@@ -184,7 +191,7 @@ export const LOCK: Rules<T.LockOptions> = {
 export const BUCKET: Rules<T.BucketSettings> = {
   mode: oneOf("siblings", "document", "lww", "counter", "strong"),
   sorted: flag,
-  ttl: duration,
+  ttl,
   feed: duration,
   placement: name,
   n: replicas,

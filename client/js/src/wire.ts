@@ -2,8 +2,8 @@
 
 import { bytes, fromBase64, hex, latin1 } from "./bytes.js";
 import { invalid } from "./errors.js";
-import { decode as decodeJson, isPlain, type JsonObject } from "./json.js";
-import type { Bucket, BucketSettings, Bytes, Got, Item, Name, Written } from "./types.js";
+import { decode as decodeJson, isPlain, type JsonObject, sourceTexts } from "./json.js";
+import type { Bucket, BucketSettings, Bytes, Got, Item, Name, Ttl, Written } from "./types.js";
 
 /** Query parameters. Undefined ones are left out. */
 export type Query = Record<string, Bytes | number | bigint | boolean | undefined>;
@@ -20,16 +20,17 @@ interface SiblingJson extends BytesJson<"value"> {
 
 export interface KeyJson extends BytesJson<"key" | "sort"> {
   siblings: SiblingJson[];
-  context?: string;
+  context?: string | null;
   conflicts?: Got["conflicts"];
   // A `number` suffices: the largest versions are near the Unix time in microseconds, below 2^53.
   version?: number;
 }
 
 export interface WrittenJson extends KeyJson {
-  context: string;
   durable_on: string[];
   values_omitted?: true;
+  /** The sum after an increment. */
+  value?: number | bigint | string;
   op_id: string;
 }
 
@@ -44,8 +45,8 @@ export interface FeedJson {
 
 export function parse(text: string) {
   try {
-    // Only `conflicts` contains unquoted application numbers, which need the lossless decoder.
-    return text.includes('"conflicts":') ? decodeJson(text) : JSON.parse(text);
+    // Only conflicts and sums are unquoted application numbers, which need the lossless decoder.
+    return /"conflicts":|"value":\s*-?\d/.test(text) ? decodeJson(text) : JSON.parse(text);
   } catch {
     return undefined;
   }
@@ -61,8 +62,8 @@ export function queryString(query: Query): string {
   return pairs.length > 0 ? `?${pairs.join("&")}` : "";
 }
 
-/** Formats a duration. Rounds up, because a TTL of zero means no expiry. */
-export const duration = (ms: number | undefined) => (ms === undefined ? undefined : `${Math.ceil(ms)}ms`);
+/** Formats a duration. Rounds up, so that a short TTL does not become zero. */
+export const duration = (ms: Ttl | undefined) => (typeof ms === "number" ? `${Math.ceil(ms)}ms` : ms);
 
 function decode(text: string | undefined, base64: string | undefined): Buffer {
   return base64 === undefined ? bytes(text ?? "") : fromBase64(base64);
@@ -80,7 +81,8 @@ export function parseGot(json: KeyJson): Got {
       contentType: sibling.content_type,
       writtenAt: new Date(sibling.written_at),
       expiresAt: sibling.expires_at === undefined ? undefined : new Date(sibling.expires_at),
-      isDocument: /^0+$/.test(sibling.op_id), // A merged document has an all-zero operation id.
+      // A merged value has an all-zero operation id, and is either a document or a counter's sum.
+      isDocument: /^0+$/.test(sibling.op_id) && sibling.value?.startsWith("{") === true,
     }));
   const values = siblings.map((sibling) => sibling.value);
   const { context, version, conflicts = {} } = json;
@@ -97,7 +99,10 @@ export function documentOf<Shape extends object = JsonObject>({ values }: Got): 
   try {
     const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(values[0]);
     const document = decodeJson(text);
-    if (values.length === 1 && isPlain(document)) return document as Shape;
+    if (values.length === 1 && isPlain(document)) {
+      sourceTexts.set(document, text.trim());
+      return document as Shape;
+    }
   } catch (error) {
     // Invalid UTF-8 throws a TypeError. With lossy decoding, an edit could store the altered text.
     if (!(error instanceof SyntaxError || error instanceof TypeError)) throw error;
@@ -110,9 +115,7 @@ export const parseItem = (json: KeyJson): Item => ({ ...parseName(json), ...pars
 export function parseWritten(json: WrittenJson): Written {
   const siblings = json.siblings.filter((sibling) => sibling.op_id !== json.op_id);
   const others = parseGot({ siblings }).values;
-  // The node's context covers all siblings, so a write with it would replace values that the caller never
-  // read. A strong key's context is safe to return, because it is only a condition.
-  const context = others.length > 0 && json.version === undefined ? "" : json.context;
+  const context = json.context ?? "";
   const { version, values_omitted: valuesOmitted = false } = json;
   return { context, others, valuesOmitted, version, durableOn: json.durable_on, opId: json.op_id };
 }
@@ -122,7 +125,7 @@ export function settingsJson({ ttl, feed, ...rest }: BucketSettings): string {
   const fields = Object.entries(rest).map(([name, value]) => [snake(name), value]);
   return JSON.stringify({
     ...Object.fromEntries(fields),
-    ttl_ms: ttl && Math.ceil(ttl),
+    ttl_ms: ttl === "never" ? 0 : ttl && Math.ceil(ttl),
     feed_ms: feed && Math.ceil(feed),
   });
 }

@@ -6,7 +6,8 @@ import { readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { after, before, describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { type Client, Decimal, documentOf, type FeedPage, InvalidError, LockLostError } from "quorate-client";
+import { BatchError, Decimal, documentOf, InvalidError, LockLostError } from "quorate-client";
+import type { Client, FeedPage } from "quorate-client";
 import { Cluster, texts } from "./cluster.js";
 
 describe("healthy cluster", { timeout: 900_000 }, () => {
@@ -89,7 +90,7 @@ describe("healthy cluster", { timeout: 900_000 }, () => {
     // JSON escapes each of these bytes as six characters.
     for (const [key] of entries) await db.put("large", key, Buffer.alloc(1_000_000, 1), { timeout: 60_000 });
     const results = await db.putMany("large", entries, { timeout: 60_000 });
-    assert.ok(results.some((it) => !(it instanceof Error) && it.valuesOmitted && it.context === ""));
+    assert.ok(results.some((it) => it.valuesOmitted));
   });
 
   it("edit preserves nulls and number formatting", async () => {
@@ -102,8 +103,29 @@ describe("healthy cluster", { timeout: 900_000 }, () => {
       });
       await db.edit<{ n: number[] }>(bucket, "nulls", (document) => document.n!.push(7));
       await db.edit<{ z: number }>(bucket, "nulls", (document) => document.z!++);
-      const expected = `{"b":{"x":null,"y":1.5},"n":[${numbers},7],"z":2.5}`;
-      assert.deepEqual(texts(await db.get(bucket, "nulls")), [expected]);
+      const stored = String((await db.get(bucket, "nulls")).values);
+      for (const field of ['"b":{"x":null,"y":1.5}', `"n":[${numbers},7]`, '"z":2.5']) {
+        assert.ok(stored.includes(field), stored);
+      }
+    }
+  });
+
+  it("put keeps the text of the fields that were read", async () => {
+    const rest = String.raw`"b":1.10,"c":"\u00e9\",:{","d":[1e18,{"2":1,"10":[],"1":{}}],"e":1e400`;
+    await db.put("documents", "text", `{"a":1,"also":1.0,${rest}}`);
+    const got = await db.get("documents", "text");
+    await db.patch("documents", "text", { also: 2 });
+    const document = Object.assign(documentOf(got)!, { a: 2 });
+    assert.match(JSON.stringify(document), /"e":1e400/);
+    await db.put("documents", "text", document, { context: got.context });
+    const after = await db.get("documents", "text");
+    assert.deepEqual([texts(after), after.conflicts], [[`{"a":2,"also":2,${rest}}`], {}]);
+  });
+
+  it("empty edit leaves a document missing", async () => {
+    for (const bucket of ["documents", "strong"]) {
+      await db.edit(bucket, "no edit", () => {}, { ttl: 60_000 });
+      assert.deepEqual(texts(await db.get(bucket, "no edit")), []);
     }
   });
 
@@ -126,14 +148,12 @@ describe("healthy cluster", { timeout: 900_000 }, () => {
     assert.deepEqual([String(values), siblings[0]?.contentType], ['{"a":1,"b":null}', "application/json"]);
   });
 
-  it("delete of a collection's key warns that its items remain", async (test) => {
-    const { mock } = test.mock.method(console, "warn", () => {});
-    await db.add("sorted", "remains", "member");
-    await db.delete("strong", "remains");
-    await db.delete("sorted", "remains", { sort: "" });
-    assert.equal(mock.callCount(), 0);
-    await db.delete("sorted", "remains");
-    assert.match(String(mock.calls[0]?.arguments), /leaves the items/);
+  it("batch error tells that other writes were applied", async () => {
+    const entries = [["present", "v"] as const, { key: "absent", value: "v", ifExists: true }];
+    const error = await db.putMany("strong", entries).catch((error) => error);
+    assert.ok(error instanceof BatchError);
+    const failed = error.results.map((result) => result instanceof Error);
+    assert.deepEqual([error.code, error.applied, failed], ["conflict", "partly", [false, true]]);
   });
 
   it("binary keys and values round-trip", async () => {
@@ -205,7 +225,7 @@ describe("healthy cluster", { timeout: 900_000 }, () => {
     await db.putBucket("users", { ttl: 3_600_000, siblingsMax: 50, sloppy: false });
     const users = (await db.buckets()).find((bucket) => bucket.name === "users");
     assert.deepEqual([users?.ttl, users?.siblingsMax, users?.mode], [3_600_000, 50, "siblings"]);
-    assert.equal((await db.putBucket("users", { ttl: 0, feed: 0 })).ttl, 0);
+    assert.equal((await db.putBucket("users", { ttl: "never", feed: 0 })).ttl, 0);
     await db.put("users", "anna", JSON.stringify({ email: "a+b@example.org", age: 30 }));
     await db.put("users", "ben", JSON.stringify({ email: "ben@example.org", age: 9 }));
     await db.putIndex("users", "email", { pointer: "/email" });

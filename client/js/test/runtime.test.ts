@@ -77,7 +77,8 @@ describe("JavaScript runtime", { timeout: 900_000 }, () => {
     const { url } = await serve(t, async (request, response) => {
       const { operations } = JSON.parse((await text(request)) || "{}");
       if (operations) sizes.push(operations.length);
-      response.end(JSON.stringify({ results: operations?.map(() => ({ status: 200 })) }));
+      const results = operations?.map(() => ({ status: 200, op_id: "0", siblings: [] }));
+      response.end(JSON.stringify({ results }));
     });
     const entries = new Map(times(30, (at) => [`${at}`, Buffer.alloc(10_000)] as const));
     await new Client(url, { token: "t", timeout: 600_000 }).putMany("b", entries);
@@ -138,12 +139,12 @@ describe("JavaScript runtime", { timeout: 900_000 }, () => {
     holdsNext = true;
     const sent = assert.rejects(narrow.put("strong", "sent", "v", { signal }), { applied: "maybe" });
     const queued = assert.rejects(narrow.put("strong", "queued", "v", { signal }), { name: "AbortError" });
-    const many = narrow.putMany("strong", [["queued", "v"]], { signal });
+    const unsent = { name: "BatchError", code: "aborted", applied: "no" };
+    const many = assert.rejects(narrow.putMany("strong", [["queued", "v"]], { signal }), unsent);
     await arrived.fired;
     await lock.release();
     controller.abort();
-    await Promise.all([sent, queued, closed.fired]);
-    assert.match(String(await many), /aborted.*not applied/);
+    await Promise.all([sent, queued, many, closed.fired]);
     assert.deepEqual(texts(await narrow.get("strong", "queued")), []);
   });
 
@@ -210,6 +211,30 @@ describe("JavaScript runtime", { timeout: 900_000 }, () => {
     await assert.rejects(client.put("b", "k", "v"), { applied: "no", message: /403/ });
   });
 
+  it("writer is reused unless the process may be a copy from a snapshot", async (t) => {
+    const [monotonic, wall] = [performance.now(), Date.now()];
+    let paused = 0;
+    t.mock.method(performance, "now", () => monotonic + paused);
+    t.mock.method(Date, "now", () => wall + paused);
+    // A snapshot copies the state of this generator.
+    t.mock.method(crypto, "getRandomValues", (array: Uint8Array) => array);
+    const { server, url } = await serve(t, ({ headers }, response) => {
+      const body = { found: false, op_id: headers["x-quorate-op-id"], siblings: [] };
+      response.setHeader("x-quorate-time", Date.now()).end(JSON.stringify(body));
+    });
+    const client = cluster.client([url]);
+    const writer = async () => (await client.put("b", "k", "v")).opId.slice(12, 28);
+    const first = await writer();
+    assert.equal(await writer(), first);
+    paused += 6_000;
+    const second = await writer();
+    assert.notEqual(second, first);
+    server.closeAllConnections();
+    paused += 200;
+    await client.get("b", "k");
+    assert.notEqual(await writer(), second);
+  });
+
   it("discovered address gets no calls after a failed probe", async (t) => {
     const requestedPaths = new Set();
     const outsider = await serve(t, ({ url }, response) => {
@@ -253,6 +278,7 @@ describe("JavaScript runtime", { timeout: 900_000 }, () => {
       return assert.rejects(call, InvalidError, `${name} ${JSON.stringify(given)}`);
     };
     const narrowing = ["sort", "ifMatch", "ifVersion", "ifAbsent", "eq", "prefix", "from", "to", "ttl"];
+    narrowing.push("ifExists");
     const options = [null, "text", 5, [], new Map(), { if_absent: true }, { timeout: "5" }, { signal: {} }];
     for (const { name, given } of methods) {
       await assertInvalid(name, ...given, {}, {});
@@ -265,6 +291,9 @@ describe("JavaScript runtime", { timeout: 900_000 }, () => {
     await assertInvalid("deleteMany", "b", "key");
     await assertInvalid("putMany", "b", ["kv"]);
     await assertInvalid("find", ...key, {});
+    await assertInvalid("find", ...key, { eq: 2 ** 60 });
+    await assertInvalid("put", ...key, { ids: [2 ** 60] });
+    await assertInvalid("putBucket", "b", { ttl: 0 });
     await assertInvalid("items", ...key, { to: "" });
     await assertInvalid("putBucket", "b", { mode: undefined });
     await assertInvalid("dropIndex", "b", "..");

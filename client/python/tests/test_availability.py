@@ -141,7 +141,7 @@ def write_to_all_replicas(dev: DevCluster, keys: Keys) -> None:
     with dev.client() as db:
         for bucket in ("reads", "deletes", "removals", "ranges"):
             for key in keys[bucket].values():
-                db.put(bucket, key, VALUE, w=3, sloppy=False)
+                db.put(bucket, key, VALUE, sort="", w=3, sloppy=False)
         for key in keys["strong"].values():
             db.put("strong", key, VALUE)
 

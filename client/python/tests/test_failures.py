@@ -1,11 +1,13 @@
 """Nodes that die or hang, responses that are lost, and bad input."""
 
 import os
+import socket
 import ssl
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from threading import Event
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,6 +15,7 @@ import pytest
 from harness import WAIT_MAX, DevCluster, Proxy, wait_until
 from quorate_client import (
     BadAnswer,
+    BatchError,
     Client,
     Denied,
     InvalidArgument,
@@ -142,15 +145,31 @@ def test_write_gets_new_op_id_after_cluster_time_moves_back(db: Client, key: str
     assert db.increment("strong", key) == 1
 
 
-def test_writer_id_is_reused_except_after_fork(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    ids = db._cluster.ids
-    first = ids.allocate(has_timestamp=False)
-    ids.release(first)
-    second = ids.allocate(has_timestamp=False)
-    assert int(second, 16) == int(first, 16) + 1
-    ids.release(second)
-    monkeypatch.setattr(os, "getpid", lambda: -1)
-    assert ids.allocate(has_timestamp=False)[:28] != first[:28]
+@pytest.mark.parametrize("sign", [None, "fork", "pause", "closed", "reconnected", "reset"])
+def test_writer_id_is_reused_unless_process_may_be_a_copy(
+    db: Client, key: str, sign: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Only a change of the sign may end the writer, however slow this machine is.
+    clocks = {"monotonic": time.monotonic(), "time": time.time()}
+    monkeypatch.setattr(
+        "quorate_client._op_ids.time",
+        SimpleNamespace(monotonic=lambda: clocks["monotonic"], time=lambda: clocks["time"]),
+    )
+    first = db.put("default", key, "v").op_id
+    if sign == "fork":
+        monkeypatch.setattr(os, "getpid", lambda: -1)
+    elif sign == "pause":
+        clocks = {name: now + 6 for name, now in clocks.items()}
+    elif sign == "reset":
+        for idle in db._cluster.pools.current()._idle.values():
+            for connection in idle:
+                connection._socket.shutdown(socket.SHUT_RDWR)
+    elif sign:
+        db.close()
+    if sign == "reconnected":
+        db.get("default", key)
+    second = db._cluster.ids.allocate(has_timestamp=False)
+    assert (second[12:28] == first[12:28]) == (sign is None)
 
 
 def test_total_outage_raises_unavailable() -> None:
@@ -182,7 +201,9 @@ def test_denied_call_is_not_retried(dev: DevCluster, key: str, is_valid: bool) -
             db.update("default", key, lambda _: "v")
         with pytest.raises(Denied), db.lock("strong", key, lease=WAIT_MAX):
             pass
-        assert [type(it) for it in db.delete_many("default", [key, f"{key}2"])] == [Denied] * 2
+        with pytest.raises(BatchError, match="nothing was applied") as failed:
+            db.delete_many("default", [key, f"{key}2"])
+        assert [type(it) for it in failed.value.results] == [Denied] * 2
         if not is_valid:
             with pytest.raises(Denied):
                 db.wait("default", key)

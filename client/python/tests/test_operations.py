@@ -6,6 +6,7 @@ import re
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from enum import Enum
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +15,10 @@ import pytest
 from harness import WAIT_MAX, DevCluster, wait_until
 from quorate_client import (
     AsyncClient,
+    BatchError,
     Client,
     Conflict,
+    Entry,
     FeedPage,
     Got,
     InvalidArgument,
@@ -40,7 +43,7 @@ def test_siblings_remain_until_covered_by_write_context(db: Client, key: str) ->
     assert db.get("default", key).values == []
     first = db.put("default", key, "a")
     assert uuid.UUID(first.op_id).version == 8
-    assert db.put("default", key, "b").context is None, "it would replace a value that was not read"
+    db.put("default", key, "b")
     db.put("default", key, "c", context=first.context)
     got = db.get("default", key)
     assert sorted(got.values) == [b"b", b"c"]
@@ -265,11 +268,33 @@ def test_batches_stay_below_nginx_body_limit(db: Client, key: str, monkeypatch: 
     ]
 
 
-@pytest.mark.filterwarnings("error::UserWarning")
-def test_delete_of_collection_key_warns_that_items_remain(db: Client, key: str) -> None:
-    db.add("sorted", key, "member")
-    db.delete("default", key)
-    db.delete("sorted", key, sort="")
-    with pytest.warns(UserWarning, match="leaves the items"):
-        db.delete("sorted", key)
-    assert [item.sort for item in db.items("sorted", key)] == ["member"]
+def test_batch_error_tells_that_other_writes_were_applied(db: Client, key: str) -> None:
+    with pytest.raises(BatchError, match="1 of 2 keys failed .writes applied: 1") as failed:
+        db.put_many("default", [(key, "v"), Entry(f"{key}2", "v", if_exists=True)])
+    assert (failed.value.code, failed.value.maybe_applied) == ("conflict", True)
+    assert [type(it) for it in failed.value.results] == [Written, Conflict]
+
+
+def test_enums_stand_for_their_values(dev: DevCluster, db: Client) -> None:
+    texts = {"BUCKET": "enums", "KEY": "k", "INDEX": "by-n", "TYPE": "text/csv", "LOCKS": "strong"}
+    db.get("default", "k")
+    enum: Any = Enum
+    text = enum("Text", texts | {"SITE": db._cluster.site, "NEVER": "never"}, type=str)
+    one = enum("Number", "ONE", type=int).ONE
+    with Client(dev.nodes, token=dev.token, site=text.SITE, timeout=WAIT_MAX) as named:
+        named.put_bucket(text.BUCKET, ttl=text.NEVER)
+        named.put_index(text.BUCKET, text.INDEX, "/n", number=True)
+        named.put(text.BUCKET, text.KEY, {"n": one}, content_type=text.TYPE, ttl=text.NEVER, w=one + 2)
+        named.put_many(text.BUCKET, [Entry("other", "v", content_type=text.TYPE, ttl=text.NEVER)], w=one)
+        assert [it.key for it in named.find(text.BUCKET, text.INDEX, one)] == ["k"]
+        with named.lock(text.LOCKS, text.KEY, lease=WAIT_MAX):
+            assert db.get("strong", "k")
+    [hit] = db.find("enums", "by-n", 1)
+    assert hit.siblings[0].content_type == "text/csv"
+
+
+def test_bucket_ttl_of_zero_is_rejected(db: Client) -> None:
+    with pytest.raises(InvalidArgument, match="never"):
+        db.put_bucket("expiring", ttl=0)
+    assert db.put_bucket("expiring", ttl=0.0001)["ttl_ms"] == 1
+    assert not db.put_bucket("expiring", ttl="never").get("ttl_ms")

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from quorate_client import Client, Got, Unavailable, UnknownOutcome, Written, _drivers
+from quorate_client import BatchError, Client, Got, Unavailable, UnknownOutcome, Written, _drivers
 from quorate_client._errors import with_code
 from quorate_client._http import Address, Deadline, Reply
 from quorate_client._pool import ConnectionPool
@@ -95,7 +95,10 @@ def test_unknown_outcome_keeps_op_id_after_rejected_retry(cluster: FakeCluster, 
     cluster.replies = [Reply(504, {}, b""), rejection] * 2
     with pytest.raises(UnknownOutcome) as single:
         db.increment("b", "k")
-    for error in (single.value, *db.put_many("b", [("k", "v"), ("l", "v")])):
+    with pytest.raises(BatchError, match="unknown outcome: 2") as batch:
+        db.put_many("b", [("k", "v"), ("l", "v")])
+    assert (batch.value.code, batch.value.maybe_applied) == ("unknown_outcome", True)
+    for error in (single.value, *batch.value.results):
         assert isinstance(error, UnknownOutcome)
         assert error.op_id and error.op_id in str(error)
     assert len(cluster.attempts) == 4
@@ -142,8 +145,9 @@ def test_batch_splitting_stops_if_no_node_responds(
     cluster: FakeCluster, timeout: int | None, seconds_max: int
 ) -> None:
     cluster.seconds_per_key = 1000
-    results = Client("http://given", token="t").get_many("b", ["k"] * 1000, timeout=timeout)
-    assert [type(error) for error in results] == [Unavailable] * 1000
+    with pytest.raises(BatchError) as failed:
+        Client("http://given", token="t").get_many("b", ["k"] * 1000, timeout=timeout)
+    assert [type(error) for error in failed.value.results] == [Unavailable] * 1000
     assert cluster.now < seconds_max
 
 

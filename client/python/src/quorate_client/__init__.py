@@ -3,6 +3,7 @@
 from ._clients import AsyncClient, Client
 from ._errors import (
     BadAnswer,
+    BatchError,
     Conflict,
     Denied,
     InvalidArgument,
@@ -21,6 +22,7 @@ from ._results import FeedPage, Got, Sibling, Written
 __all__ = [
     "AsyncClient",
     "BadAnswer",
+    "BatchError",
     "Client",
     "Conflict",
     "Denied",

@@ -14,6 +14,7 @@ from ._errors import InvalidArgument, QuorateError, not_applied
 
 Data = str | bytes | bytearray | memoryview
 Omitted = EllipsisType
+Ttl = float | Literal["never"]
 
 # A node closes the connection on a larger body, which could look like a lost response.
 _BODY_BYTES_MAX = 4 << 20
@@ -32,7 +33,9 @@ _CONSTRAINTS: list[tuple[str, Callable[[Any], object], str]] = [
     ("context content_type", _HEADER.fullmatch, "printable ASCII"),
     ("again site", lambda it: it and _HEADER.fullmatch(it), "printable ASCII, and not empty"),
     ("timeout max_connections", lambda it: 0 < it < math.inf, "finite and above zero"),
-    ("ttl feed limit if_version", lambda it: 0 <= it < 2**64, "finite and not negative"),
+    ("ttl", lambda it: it == "never" if isinstance(it, str) else 0 < it < 2**53, 'above zero, or "never"'),
+    ("by", lambda it: -(2**63) <= it < 2**63, "a signed integer of 64 bits"),
+    ("feed limit if_version", lambda it: 0 <= it < 2**64, "finite and not negative"),
     ("r pr w pw", lambda it: 0 <= it < 256, "a number of replicas"),
     ("seconds wait retry_for", lambda it: it >= 0, "zero or more seconds"),
     ("lease", lambda it: 1 <= it <= 86_400, "from 1 second to 1 day"),
@@ -56,18 +59,31 @@ class ArgumentValidator:
                 self._positional.append(parameter.name)
             self._classes |= {name: _classes_of(hint) for name, hint in hints.items()}
 
-    def check(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
-        for name, value in (*zip(self._positional, args, strict=False), *kwargs.items()):
-            classes = self._classes.get(name)
-            if classes is None:
-                raise invalid(f"`{name}` is not one of the parameters {', '.join(self._classes)}")
-            if not isinstance(value, classes) or (type(value) is bool and bool not in classes):
-                expected = " or ".join(it.__name__ for it in classes if it is not Omitted)
-                raise invalid(f"`{name}` must be {expected}, not {type(value).__name__}")
-            if name in _RULES and value is not None and value is not ...:
-                test, expected = _RULES[name]
-                if not test(value):
-                    raise invalid(f"`{name}` must be {expected}, not {value!r:.80}")
+    def check(self, args: Sequence[object], kwargs: Mapping[str, object]) -> tuple[Any, Any]:
+        """Returns the arguments to use, as from `_plain`."""
+        checked = [*map(self._check, self._positional, args), *args[len(self._positional) :]]
+        return checked, {name: self._check(name, value) for name, value in kwargs.items()}
+
+    def _check(self, name: str, value: object) -> object:
+        classes = self._classes.get(name)
+        if classes is None:
+            raise invalid(f"`{name}` is not one of the parameters {', '.join(self._classes)}")
+        if not isinstance(value, classes) or (type(value) is bool and bool not in classes):
+            expected = " or ".join(it.__name__ for it in classes if it is not Omitted)
+            raise invalid(f"`{name}` must be {expected}, not {type(value).__name__}")
+        value = _plain(value)
+        if name in _RULES and value is not None and value is not ...:
+            test, expected = _RULES[name]
+            if not test(value):
+                raise invalid(f"`{name}` must be {expected}, not {value!r:.80}")
+        return value
+
+
+def _plain(value: object) -> object:
+    """Returns a `str` for its subclasses, since an enum formats as its name. Copies mutable bytes."""
+    if isinstance(value, str):
+        return str.__str__(value)
+    return bytes(value) if isinstance(value, (bytearray, memoryview)) else value
 
 
 def _classes_of(hint: Any) -> tuple[type, ...]:
@@ -105,10 +121,10 @@ def to_body(value: Data) -> bytes:
     return body
 
 
-def millis(seconds: float) -> int:
-    """Converts to milliseconds. Rounds up, because a TTL of zero means no expiry."""
-    return math.ceil(seconds * 1000)
+def millis(seconds: Ttl) -> int:
+    """Converts to milliseconds. Rounds up, because a node takes zero for "never"."""
+    return 0 if seconds == "never" else math.ceil(seconds * 1000)
 
 
-def duration(seconds: float) -> str:
-    return f"{millis(seconds)}ms"
+def duration(seconds: Ttl) -> str:
+    return seconds if seconds == "never" else f"{millis(seconds)}ms"

@@ -3,7 +3,7 @@
 import json
 from typing import Literal, TypedDict, Unpack
 
-from ._arguments import millis
+from ._arguments import Ttl, millis
 from ._call import Request, call
 from ._cluster import Cluster
 from ._http import Reply
@@ -40,7 +40,7 @@ def put_bucket(
     cluster: Cluster,
     name: str,
     *,
-    ttl: float | None = None,
+    ttl: Ttl | None = None,
     feed: float | None = None,
     **settings: Unpack[Settings],
 ) -> Steps[Json]:

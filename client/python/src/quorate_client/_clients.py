@@ -54,9 +54,10 @@ class _BaseClient:
         one node until it fails or is slow. With `shuffle=False`, it tries the addresses in order. With
         `discover`, it then tries the site's other nodes, unless an address has a path, as behind a proxy.
         """
-        ArgumentValidator(_BaseClient.__init__).check(
+        _, checked = ArgumentValidator(_BaseClient.__init__).check(
             (), {name: it for name, it in locals().items() if name != "self"}
         )
+        nodes, site = checked["nodes"], checked["site"]
         addresses = [Address.parse(str(node)) for node in ([nodes] if isinstance(nodes, str) else nodes)]
         if not addresses:
             raise InvalidArgument("give the address of at least one node, such as http://127.0.0.1:8400")
@@ -111,7 +112,7 @@ def _sync_method(
 
     @_documented_as(operation)
     def method(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> T:
-        parameters.check(args, kwargs)
+        args, kwargs = parameters.check(args, kwargs)
         return run(operation(self._cluster, *args, **kwargs))
 
     return method
@@ -124,7 +125,7 @@ def _sync_iterator(
 
     @_documented_as(operation)
     def method(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        parameters.check(args, kwargs)
+        args, kwargs = parameters.check(args, kwargs)
         return iterate(operation(self._cluster, *args, **kwargs))
 
     return method
@@ -137,7 +138,7 @@ def _async_method(
 
     @_documented_as(operation)
     async def method(self: "AsyncClient", /, *args: P.args, **kwargs: P.kwargs) -> T:
-        parameters.check(args, kwargs)
+        args, kwargs = parameters.check(args, kwargs)
         return await run_async(operation(self._cluster, *args, **kwargs))
 
     return method
@@ -150,7 +151,7 @@ def _async_iterator(
 
     @_documented_as(operation)
     def method(self: "AsyncClient", /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
-        parameters.check(args, kwargs)
+        args, kwargs = parameters.check(args, kwargs)
         return iterate_async(operation(self._cluster, *args, **kwargs))
 
     return method
@@ -197,7 +198,9 @@ class Client(_BaseClient):
         holder's lock expires after `lease` seconds. Leaving the block raises `LockLost` if the lock was lost,
         or if no node confirms the release; the lock is then freed when its lease expires.
         """
-        _LOCK_VALIDATOR.check((bucket, key), {"lease": lease, "wait": wait, "holder": holder})
+        (bucket, key), _ = _LOCK_VALIDATOR.check(
+            (bucket, key), {"lease": lease, "wait": wait, "holder": holder}
+        )
         lock = Lock(self._cluster, bucket, key, lease, holder)
         renewer = threading.Thread(target=run, args=[lock._renew_loop()], name="quorate-lock", daemon=True)
 
@@ -270,7 +273,9 @@ class AsyncClient(_BaseClient):
         self, bucket: str, key: Data, *, lease: float = 10, wait: float = math.inf, holder: str = ""
     ) -> AsyncIterator[Lock]:
         """As `Client.lock`, for `async with`. A task renews the lock, so a blocked event loop loses it."""
-        _LOCK_VALIDATOR.check((bucket, key), {"lease": lease, "wait": wait, "holder": holder})
+        (bucket, key), _ = _LOCK_VALIDATOR.check(
+            (bucket, key), {"lease": lease, "wait": wait, "holder": holder}
+        )
         lock = Lock(self._cluster, bucket, key, lease, holder)
         renewer = None
         try:

@@ -116,7 +116,6 @@ class Cluster:
         """The error message for all further calls, once the seed addresses are found to span sites."""
         self.discovered_at = -math.inf
         self.has_time = False
-        self.buckets_checked_for_sorting: set[str] = set()
         self.pools = ProcessLocal(lambda: ConnectionPool(config.tls, config.max_connections))
         # When a node dies, all requests in flight need a retry token at the same time.
         self.budget = RetryBudget(max(100, 2 * config.max_connections))
@@ -152,6 +151,7 @@ class Cluster:
         sent = time.monotonic()
         reply = yield from self.pools.current().exchange(address, request, deadline, message.wait)
         node.responded_at = time.monotonic()
+        self.ids.is_connected = reply.is_connected
         # Ignore the time and site in an unverified node's error: it may belong to another cluster.
         if node.is_verified or reply.status == 200:
             self.has_time = self.ids.observe_time(reply.header(b"x-quorate-time"), sent)

@@ -1,4 +1,6 @@
-"""Errors. Only after `UnknownOutcome` may a write have been applied."""
+"""Errors. Only after `UnknownOutcome` or `BatchError` may a write have been applied."""
+
+from typing import Any
 
 
 class QuorateError(Exception):
@@ -30,6 +32,17 @@ class UnknownOutcome(QuorateError):
 
     op_id: str | None = None
     """Repeat the call unchanged with `again=op_id`, and it is applied once. If None, read the key instead."""
+
+
+class BatchError(QuorateError):
+    """Some keys of a call with many keys have failed. The others have succeeded, and are not undone.
+
+    `code` is `unknown_outcome` if any write has that outcome, and otherwise that of the first failure.
+    `maybe_applied` is false only if no write was applied.
+    """
+
+    results: list[Any]
+    """Each key's result or `QuorateError`, in input order. An `UnknownOutcome` has its own `op_id`."""
 
 
 class Unavailable(QuorateError):

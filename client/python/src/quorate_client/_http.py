@@ -9,6 +9,7 @@ import os
 import socket
 import ssl
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
@@ -52,6 +53,8 @@ class Reply(NamedTuple):
     status: int
     headers: dict[bytes, bytes]
     body: bytes
+    is_connected: Callable[[], bool] = lambda: False
+    """Tells whether the connection that carried the reply is still open."""
 
     def header(self, name: bytes) -> str:
         """Returns a header by its lower-case name, or "" if it is missing."""
@@ -170,6 +173,13 @@ class Connection:
             return isinstance(error, BlockingIOError)
         return False
 
+    def is_open(self) -> bool:
+        """Unlike `is_alive`, this consumes nothing, so another thread may be using the connection."""
+        try:
+            return bool(self._socket.recv(1, socket.MSG_PEEK)) and not self.is_reusable
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+
     def exchange(self, request: bytes, deadline: Deadline) -> Steps[Reply]:
         self.is_reusable = False
         deadline.begin_request()
@@ -270,4 +280,4 @@ class Connection:
             raise ConnectionError("received more than one response to a request")
         elif not chunks or b"content-length" in headers or b"transfer-encoding" in headers:
             raise ConnectionError("the connection was closed before the end of the response")
-        return Reply(status, headers, b"".join(chunks))
+        return Reply(status, headers, b"".join(chunks), self.is_open)

@@ -1,22 +1,23 @@
-"""JSON with lossless numbers, and the merge patch (RFC 7396) between two documents."""
+"""JSON with lossless numbers."""
 
 import json
 import math
-from collections.abc import Mapping
+import re
+from collections.abc import Iterator, Mapping
 from decimal import Decimal, InvalidOperation
-from typing import Any
 
 from ._arguments import invalid
 
 # Stops the recursion on a circular value. Far above the nesting depth that a node accepts.
 _DEPTH_MAX = 100
+_COLON = re.compile(r"\s*:\s*")
 
 
-def _parse_float(text: str) -> float | Decimal:
+def _parse_float(text: str) -> object:
     try:
         exact = Decimal(text)
     except InvalidOperation:
-        return math.nan  # The exponent is out of range even for a Decimal.
+        return _HugeNumber(text)
     return float(text) if Decimal(repr(float(text))) == exact else exact
 
 
@@ -31,6 +32,16 @@ class _VerbatimNumber:
     """A number that `encode` writes as it was read. Arithmetic gives a plain number."""
 
     text = ""
+
+
+class _HugeNumber(_VerbatimNumber):
+    """A number whose exponent is out of range even for a `Decimal`. Arithmetic raises `TypeError`."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+
+    def __repr__(self) -> str:
+        return self.text
 
 
 class _Int(_VerbatimNumber, int): ...
@@ -51,15 +62,34 @@ def _parse_verbatim(text: str) -> object:
     return number
 
 
-decode = json.JSONDecoder(parse_float=_parse_float, parse_int=_parse_int).decode
+_DECODER = json.JSONDecoder(parse_float=_parse_float, parse_int=_parse_int)
+decode = _DECODER.decode
 # Preserves the text of numbers. Used only for edits, because some serializers reject numeric subclasses.
 decode_verbatim = json.JSONDecoder(parse_float=_parse_verbatim, parse_int=_parse_verbatim).decode
 
 
-def encode(value: object, pointer: str = "") -> str:
-    """Unlike `json.dumps`, this supports `Decimal`, and rejects NaN and non-string field names."""
+def encode(document: Mapping[str, object], stored: str = "") -> bytes:
+    """Unlike `json.dumps`, this supports `Decimal`, and rejects NaN and non-string field names.
+
+    Fields that are as in the JSON text `stored` keep their text, by which a node tells what has changed.
+    """
+    # Lone surrogates become JSON escapes.
+    return _encode(document, "", stored.strip()).encode(errors="backslashreplace")
+
+
+def _encode(value: object, pointer: str, stored: str = "") -> str:
     if pointer.count("/") > _DEPTH_MAX:
         raise invalid(f"the value at {pointer:.80} is nested too deeply, or contains itself")
+    if isinstance(value, Mapping):
+        old = dict(_field_texts(stored)) if stored.startswith("{") else {}
+        texts = [_encode(it, _child_pointer(pointer, name), old.get(name, "")) for name, it in value.items()]
+        return (
+            "{" + ",".join(f"{_encode(name, '')}:{it}" for name, it in zip(value, texts, strict=True)) + "}"
+        )
+    if stored:
+        text = _encode(value, pointer)
+        as_read = (_encode(read(stored), pointer) for read in (decode, decode_verbatim))
+        return stored if text == stored or text in as_read else text
     if isinstance(value, _VerbatimNumber) and value.text:
         return value.text
     if value is None or isinstance(value, str | bool) or (isinstance(value, float) and math.isfinite(value)):
@@ -67,33 +97,19 @@ def encode(value: object, pointer: str = "") -> str:
     if isinstance(value, int | Decimal) and Decimal(value).is_finite():
         return str(Decimal(value))
     if isinstance(value, list | tuple):
-        return "[" + ",".join(encode(it, f"{pointer}/{at}") for at, it in enumerate(value)) + "]"
-    if isinstance(value, Mapping):
-        fields = [(name, encode(it, _child_pointer(pointer, name))) for name, it in value.items()]
-        return "{" + ",".join(f"{encode(name)}:{text}" for name, text in fields) + "}"
+        return "[" + ",".join(_encode(it, f"{pointer}/{at}") for at, it in enumerate(value)) + "]"
     what = value if isinstance(value, float | Decimal) else type(value).__name__
     raise invalid(f"JSON cannot hold the {what} at {pointer}")
 
 
-def diff(old: Mapping[str, Any], new: Mapping[str, Any], pointer: str = "") -> dict[str, Any]:
-    """Returns the patch that names only the fields that differ."""
-    patch: dict[str, Any] = {name: None for name in old if name not in new}
-    for name, value in new.items():
-        child = _child_pointer(pointer, name)
-        if isinstance(value, Mapping) and isinstance(old.get(name), Mapping):
-            if inner := diff(old[name], value, child):
-                patch[name] = inner
-        # Compare the encoded text, because `True == 1` in Python.
-        elif name not in old or encode(old[name], child) != encode(value, child):
-            patch[name] = value
-    return patch
-
-
-def sets_null(patch: object, new: object) -> bool:
-    """True if `patch` would remove a field that is None in `new`."""
-    if isinstance(patch, Mapping) and isinstance(new, Mapping):
-        return any(name in new and sets_null(value, new[name]) for name, value in patch.items())
-    return patch is None
+def _field_texts(text: str) -> Iterator[tuple[str, str]]:
+    """Yields the name and the text of each field of a valid JSON object."""
+    end = 0
+    while (start := text.find('"', end)) >= 0:
+        name, end = _DECODER.raw_decode(text, start)
+        start = _COLON.match(text, end).end()  # type: ignore[union-attr]
+        _, end = _DECODER.raw_decode(text, start)
+        yield name, text[start:end]
 
 
 def contains(document: object, part: object) -> bool:

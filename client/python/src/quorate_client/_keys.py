@@ -1,21 +1,25 @@
 """Operations on one key, or on one item. Each is a method of both clients. Times are in seconds."""
 
 import inspect
+import re
 import time
-import warnings
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any, Literal, TypedDict, Unpack
 
-from ._arguments import Data, Omitted, duration, invalid, is_header, to_body
+from ._arguments import Data, Omitted, Ttl, duration, invalid, is_header, to_body
 from ._call import Request, call
 from ._cluster import Cluster
-from ._errors import Conflict, InvalidArgument, QuorateError, Unavailable
-from ._json import contains, decode_verbatim, diff, encode, sets_null
-from ._results import Got, Json, Written, parse_got, parse_written
+from ._errors import Conflict, InvalidArgument, QuorateError, Unavailable, not_applied
+from ._json import contains, decode_verbatim, encode
+from ._results import Got, Json, Written, parse_got, parse_written, source_text
 from ._steps import Pause, Steps, Timer, backoff
 
 # The length of a long poll: below proxy timeouts. An unresponsive node is detected only after it.
 LONG_POLL_SECONDS = 5.0
+
+# How often a delete reads a key that is missing each time, but has a value when the delete arrives.
+DELETE_ROUNDS_MAX = 8
 
 _JSON = "application/json"
 
@@ -24,7 +28,7 @@ Patch = Mapping[str, Any] | Data
 
 class Options(TypedDict, total=False):
     sort: Data
-    """The sort key of an item, in a sorted bucket."""
+    """The sort key of an item. A sorted bucket requires it."""
     sites: int | Literal["all"]
     timeout: float | None
     """Seconds for the whole call, including retries. Overrides the client's timeout."""
@@ -92,23 +96,29 @@ def put(
     context: str | Omitted | None = ...,
     if_match: Got | Omitted = ...,
     if_absent: bool = False,
+    if_exists: bool = False,
     if_version: int | Omitted = ...,
-    ttl: float | None = None,
+    ttl: Ttl | None = None,
     content_type: str | None = None,
     again: str | None = None,
     **options: Unpack[WriteOptions],
 ) -> Steps[Written]:
     """Writes a value. It replaces the values that `context` covers, and becomes a sibling of all others.
 
-    `if_match` takes an earlier read, and raises `Conflict` if the key has changed since. Conditions are exact
-    only in strong buckets. A `ttl` of 0 means no expiry. `again` takes the `op_id` of an `UnknownOutcome`.
+    `if_match` takes an earlier read, and raises `Conflict` if the key has changed since. `if_absent` and
+    `if_exists` raise it if the key has a value, or has none; only `if_exists` combines with a context.
+    Conditions are exact on a healthy cluster, and in strong buckets also during failures.
 
     In mode strong, `context` is a condition, and None requires a missing key. In lww, it protects nothing.
+    In a document, the `conflicts` of the context's read remain; `patch` can resolve them.
+
+    A `ttl` of "never" means no expiry. `again` takes the `op_id` of an `UnknownOutcome`.
 
     A dict is stored as JSON, by default with the content type `application/json`.
     """
     if isinstance(value, Mapping):
-        value, content_type = encode(value), content_type or _JSON
+        stored = source_text(context if if_match is ... else if_match.context)
+        value, content_type = encode(value, stored), content_type or _JSON
     timer = cluster.timer(options.pop("timeout", None))
     request = write_request(
         "PUT",
@@ -118,6 +128,7 @@ def put(
         context=context,
         if_match=if_match,
         if_absent=if_absent,
+        if_exists=if_exists,
         if_version=if_version,
         ttl=ttl,
         content_type=content_type,
@@ -136,8 +147,10 @@ def patch(
     context: str | Omitted | None = ...,
     if_match: Got | Omitted = ...,
     if_absent: bool = False,
+    if_exists: bool = False,
     if_version: int | Omitted = ...,
-    ttl: float | None = None,
+    resolve: bool = False,
+    ttl: Ttl | None = None,
     again: str | None = None,
     **options: Unpack[WriteOptions],
 ) -> Steps[Written]:
@@ -145,10 +158,22 @@ def patch(
 
     `value` is a dict, or JSON text. Nested dicts are patches too; a list is replaced whole. The bucket has
     the mode document or strong. A patch needs no `context`; that and the conditions are those of `put`.
+
+    With `context` or `if_match`, `conflicts` remain, unless `resolve` ends those of the patch's fields.
     """
     timer = cluster.timer(options.pop("timeout", None))
     conditions = {"context": context, "if_match": if_match, "if_absent": if_absent, "if_version": if_version}
-    request = patch_request(bucket, key, value, ttl=ttl, again=again, **conditions, **options)
+    request = patch_request(
+        bucket,
+        key,
+        value,
+        if_exists=if_exists,
+        resolve=resolve,
+        ttl=ttl,
+        again=again,
+        **conditions,
+        **options,
+    )
     return send(cluster, request, timer)
 
 
@@ -159,17 +184,18 @@ def delete(
     *,
     context: str | Omitted | None = ...,
     if_match: Got | Omitted = ...,
+    if_exists: bool = False,
     if_version: int | Omitted = ...,
     r: int | None = None,
     again: str | None = None,
     **options: Unpack[WriteOptions],
 ) -> Steps[Written]:
-    """Deletes the values that `context` covers. Without a context or a condition, it reads first.
+    """Deletes the values that `context` covers. Without that, `if_match` or `if_version`, it reads first.
 
-    A `context` of None, which results may contain, covers no value. With siblings, it deletes nothing. A
-    strong key that has a value raises `Conflict`. In mode lww, the value is deleted whatever the context.
+    A `context` of None, which results may contain, raises `Conflict` if the key has a value. In mode lww, the
+    value is deleted whatever the context.
 
-    It never deletes a whole collection. To do that, delete each of its `items` by its `sort`.
+    To delete a collection, delete each of its `items` by its `sort`.
     """
     timer = cluster.timer(options.pop("timeout", None))
     request = write_request(
@@ -178,37 +204,28 @@ def delete(
         key,
         context=context,
         if_match=if_match,
+        if_exists=if_exists,
         if_version=if_version,
         again=again,
         **options,
     )
-    may_mean_collection = False
-    if must_read(request):
+    if not must_read(request):
+        return (yield from send(cluster, request, timer))
+    pauses = backoff()
+    rounds = 0
+    while True:
         try:
             got = yield from _read(cluster, read_before(request, r), timer)
         except QuorateError as error:
             raise request.final_error(error) from error.__cause__
-        limit_delete(request, got)
-        may_mean_collection = not got and "sort" not in options
-    written = yield from send(cluster, request, timer)
-    if may_mean_collection:
-        yield from _warn_if_sorted(cluster, bucket, timer)
-    return written
-
-
-def _warn_if_sorted(cluster: Cluster, bucket: str, timer: Timer) -> Steps[None]:
-    """Checks each bucket only once, so that deletes of missing keys stay cheap."""
-    if bucket in cluster.buckets_checked_for_sorting:
-        return
-    cluster.buckets_checked_for_sorting.add(bucket)
-    request = Request("GET", f"/v1/buckets/{bucket}")
-    try:
-        is_sorted = yield from call(cluster, request, lambda json, _: json.get("sorted"), timer)
-    except QuorateError:
-        return  # The delete has succeeded, so it must not report an error.
-    if is_sorted:
-        problem = f"a delete without `sort` leaves the items of a collection in bucket {bucket!r}"
-        warnings.warn(f"{problem}; list them with `items`, and delete each one", stacklevel=1)
+        limited = limit_delete(request, got)
+        try:
+            return (yield from send(cluster, limited, timer))
+        except Conflict as error:
+            rounds += 1
+            if not must_read_again(limited, error) or rounds == DELETE_ROUNDS_MAX:
+                raise
+        yield from timer.wait(Pause(next(pauses)))
 
 
 def update(
@@ -217,12 +234,12 @@ def update(
     key: Data,
     merge: Callable[[list[bytes]], Data],
     *,
-    ttl: float | None = None,
+    ttl: Ttl | None = None,
     content_type: str | None = None,
     r: int | None = None,
     **options: Unpack[WriteOptions],
 ) -> Steps[Written]:
-    """Reads the key, and replaces its values (none, one or several) with the result of `merge`.
+    """Reads the key, and replaces its values (none, one or several, oldest first) with the result of `merge`.
 
     If the key changes in between, `merge` is called again. After `UnknownOutcome`, read the key: a second
     update could apply the change twice.
@@ -232,31 +249,27 @@ def update(
     in progress or on the other side of a network partition.
     """
 
-    def write(got: Got, value: Data, condition: Json, timer: Timer) -> Steps[Written]:
-        request = write_request(
-            "PUT", bucket, key, value, ttl=ttl, content_type=content_type, **condition, **options
-        )
-        request.follows_read = True
-        if got and ttl is None:
-            _keep_expiry(request, got)
-        if got and content_type is None:
-            _keep_content_type(request, got)
-        return send(cluster, request, timer)
+    def write(got: Got, value: Data) -> Steps[Written]:
+        def put(**condition: Any) -> Request:
+            return _rewrite(got, bucket, key, value, ttl, content_type, **condition, **options)
 
-    def replace(got: Got, value: Data) -> Steps[Written]:
         try:
             # With w=1 the condition needs every replica, so leave time for a write without it.
             first = timer.half() if options.get("w") == 1 else timer
-            return (yield from write(got, value, {"if_match": got}, first))
-        except Unavailable:
-            if got.version is not None or timer.remaining() < timer.timeout / 10:
+            return (yield from send(cluster, put(if_match=got), first))
+        except Unavailable as error:
+            if (
+                error.code != "unavailable"
+                or got.version is not None
+                or timer.remaining() < timer.timeout / 10
+            ):
                 raise
-        # Outside strong buckets, the condition only makes siblings rarer. So write without it.
-        return (yield from write(got, value, {"context": got.context}, timer))
+        # Too few replicas can check the condition. Without it, a concurrent value becomes a sibling.
+        return (yield from send(cluster, put(context=got.context), timer))
 
     timer = cluster.timer(options.pop("timeout", None))
     read = read_before(write_request("PUT", bucket, key, **options), r)
-    return _read_modify_write(cluster, read, lambda got: replace(got, merge(got.values)), timer)
+    return _read_modify_write(cluster, read, lambda got: write(got, merge(got.values)), timer)
 
 
 def edit(
@@ -265,15 +278,17 @@ def edit(
     key: Data,
     change: Callable[[Json], object],
     *,
-    ttl: float | None = None,
+    ttl: Ttl | None = None,
     r: int | None = None,
     **options: Unpack[WriteOptions],
 ) -> Steps[Written]:
     """Reads a document, lets `change` alter the dict in place, and writes the fields that differ.
 
-    A missing document is an empty dict. None is a value; `del` removes a field. A number keeps its text
-    unless `change` replaces it. Concurrent edits of other fields survive. In a strong bucket, the edit is
-    atomic: `change` is called again if the key changes in between.
+    A missing document is an empty dict, and stays missing if the dict stays empty. None is a value; `del`
+    removes a field. A number keeps its text unless `change` replaces it.
+
+    `change` is called again if a field that it alters has changed in between, or if the document is gone.
+    Concurrent edits of other fields survive. In a strong bucket, it is called again after any change.
 
     After `UnknownOutcome`, a second edit could apply the change twice. To make it safe to repeat in a strong
     bucket, let `change` record an id in the document, and do nothing if that id is already there.
@@ -283,22 +298,19 @@ def edit(
         stored = got.values[0].decode() if got.document else "{}"
         document = decode_verbatim(stored)
         result = change(document)
-        fields = diff(decode_verbatim(stored), document)
-        is_copy = not fields and isinstance(result, Mapping) and not contains(document, result)
-        if is_copy or inspect.isawaitable(result):
+        edited = encode(document, stored)
+        is_other = isinstance(result, Mapping) and not contains(document, result)
+        if inspect.isawaitable(result) or (is_other and edited == encode(decode_verbatim(stored), stored)):
             raise invalid("`change` must alter the document in place, and not be async")
-        request = patch_request(bucket, key, fields, context=got.context, ttl=ttl, **options)
-        if sets_null(fields, document):
-            # Only a put can store a null. Lone surrogates are written back as JSON escapes.
-            whole = encode(document).encode(errors="backslashreplace")
+        if not got and not document:
+            request = write_request("DELETE", bucket, key, if_match=got, **options)
+        elif got.version is not None:
+            request = _rewrite(got, bucket, key, edited, ttl, None if got else _JSON, if_match=got, **options)
+        else:
             request = write_request(
-                "PUT", bucket, key, whole, context=got.context, ttl=ttl, content_type=_JSON, **options
+                "PUT", bucket, key, edited, context=got.context, ttl=ttl, content_type=_JSON, **options
             )
-            if got:
-                _keep_content_type(request, got)
-            # The node preserves a document's expiry, so only other modes need it copied.
-            if got and not got.siblings[0].is_document and ttl is None:
-                _keep_expiry(request, got)
+            request.headers["X-Quorate-Edit"] = "true"
         request.follows_read = True
         return send(cluster, request, timer)
 
@@ -332,23 +344,25 @@ def increment(
     key: Data,
     by: int = 1,
     *,
-    ttl: float | None = None,
+    if_exists: bool = False,
+    ttl: Ttl | None = None,
     again: str | None = None,
     **options: Unpack[WriteOptions],
 ) -> Steps[int]:
     """Adds to a counter or a strong key, and returns the sum. A counter's sum is one replica's view."""
     timer = cluster.timer(options.pop("timeout", None))
-    request = write_request("POST", bucket, key, op="increment", by=by, ttl=ttl, again=again, **options)
+    request = write_request(
+        "POST", bucket, key, op="increment", by=by, if_exists=if_exists, ttl=ttl, again=again, **options
+    )
     return call(cluster, request, lambda json, _: int(json["value"]), timer)
 
 
 def counter(cluster: Cluster, bucket: str, key: Data, **options: Unpack[ReadOptions]) -> Steps[int]:
     """Reads a counter, or a number in a strong bucket. A missing one is 0."""
     got = yield from get(cluster, bucket, key, **options)
-    try:
-        return int(got.value or 0)
-    except ValueError:
-        raise InvalidArgument("the key does not hold a whole number; read it with `get`") from None
+    if not re.fullmatch(rb"[+-]?\d+", got.value or b"0"):
+        raise InvalidArgument("the key does not hold a whole number; read it with `get`")
+    return int(got.value or 0)
 
 
 def append(
@@ -357,12 +371,15 @@ def append(
     key: Data,
     data: Data,
     *,
+    if_exists: bool = False,
     again: str | None = None,
     **options: Unpack[Options],
 ) -> Steps[Written]:
     """Appends to the value of a key in a strong bucket."""
     timer = cluster.timer(options.pop("timeout", None))
-    request = write_request("POST", bucket, key, data, op="append", again=again, **options)
+    request = write_request(
+        "POST", bucket, key, data, op="append", if_exists=if_exists, again=again, **options
+    )
     return send(cluster, request, timer)
 
 
@@ -400,15 +417,15 @@ def renew(
     cluster: Cluster,
     bucket: str,
     key: Data,
-    ttl: float,
+    ttl: Ttl,
     *,
     again: str | None = None,
     **options: Unpack[WriteOptions],
 ) -> Steps[Written]:
-    """Sets the key's value to expire `ttl` seconds from now. Raises `NotFound` if there is no value.
+    """Sets the key's value to expire in `ttl` seconds, or "never". Raises `NotFound` if there is no value.
 
     Modes lww and counter do not support it. A renewal never undoes a put or a delete. With siblings, it reads
-    other replicas even with `w=1`, and returns no context, because you have not read the value.
+    other replicas even with `w=1`, and its context does not cover the value, because you have not read it.
     """
     timer = cluster.timer(options.pop("timeout", None))
     request = write_request("POST", bucket, key, op="renew", ttl=ttl, again=again, **options)
@@ -429,17 +446,23 @@ def write_request(
     context: str | None | Omitted = ...,
     if_match: Got | Omitted = ...,
     if_absent: bool = False,
+    if_exists: bool = False,
     if_version: int | Omitted = ...,
-    ttl: float | None = None,
+    resolve: bool = False,
+    ttl: Ttl | None = None,
     content_type: str | None = None,
     again: str | None = None,
     **options: object,
 ) -> Request:
     conditions = [context not in (..., None, ""), if_match is not ..., if_absent, if_version is not ...]
-    if sum(conditions) > 1:
-        raise invalid("give only one of context, if_match, if_absent and if_version")
-    query = {"key": key, "ttl": None if ttl is None else duration(ttl), **options}
+    if sum(conditions) > 1 or (if_exists and any(conditions[1:])):
+        raise invalid(
+            "give only one of context, if_match, if_absent and if_version; or if_exists and context"
+        )
+    query = {"key": key, "ttl": None if ttl is None else duration(ttl), "resolve": resolve or None, **options}
     headers = {"Content-Type": content_type} if content_type else {}
+    if if_exists:
+        headers["If-Match"] = "*"
     if if_version is not ...:
         query["if_version"] = if_version
     elif if_match is not ... and if_match.context:
@@ -464,8 +487,14 @@ def send(cluster: Cluster, request: Request, timer: Timer) -> Steps[Written]:
 
 
 def must_read(delete: Request) -> bool:
-    """True if a delete has neither a context nor a condition."""
-    return not delete.headers and "if_version" not in delete.query
+    """True if a delete has no context, and no condition other than `if_exists`."""
+    return delete.headers in ({}, {"If-Match": "*"}) and "if_version" not in delete.query
+
+
+def must_read_again(limited: Request, result: object) -> bool:
+    """True if a key has got a value since the read of its delete found none."""
+    is_conflict = isinstance(result, Conflict) and result.code == "conflict"
+    return is_conflict and limited.follows_read and limited.headers == {"X-Quorate-Context": ""}
 
 
 def read_before(write: Request, r: int | None) -> Request:
@@ -473,35 +502,41 @@ def read_before(write: Request, r: int | None) -> Request:
     return Request("GET", write.path, query | {"r": r})
 
 
-def limit_delete(delete: Request, got: Got) -> None:
+def limit_delete(delete: Request, got: Got) -> Request:
     """Limits a delete to the versions in `got`. If each attempt read again, a retry could delete more."""
-    if got.version is not None:
-        # For a strong key, a context would be a condition.
-        delete.query["blind"] = True
-        return
-    if delete.op_id:
+    is_strong = got.version is not None
+    if delete.op_id and not is_strong:
         raise InvalidArgument("a delete with `again` needs the context of its first attempt")
-    delete.headers["X-Quorate-Context"] = got.context or ""
-    delete.follows_read = True
+    if "If-Match" in delete.headers and not got and not is_strong:
+        raise not_applied(Conflict, "the key has no value, but `if_exists` requires one")
+    if is_strong or (got and got.siblings[0].is_document):
+        # For a strong key, a context would be a condition. Of a document, it would leave newer fields behind.
+        return replace(delete, query=delete.query | {"blind": True}, follows_read=not is_strong)
+    return replace(
+        delete, headers=delete.headers | {"X-Quorate-Context": got.context or ""}, follows_read=True
+    )
 
 
 def _read(cluster: Cluster, request: Request, timer: Timer) -> Steps[Got]:
     return call(cluster, request, lambda json, _: parse_got(json), timer)
 
 
-def _keep_expiry(put: Request, got: Got) -> None:
-    put.headers["X-Quorate-Keep-Ttl"] = "true"
-    expiries = [sibling.expires_at for sibling in got.siblings if sibling.expires_at]
-    if len(expiries) < len(got.siblings):
-        put.query["ttl"] = duration(0)
-    else:
-        put.expires_ms = round(max(expiries).timestamp() * 1000)
-
-
-def _keep_content_type(put: Request, got: Got) -> None:
-    newest = max(got.siblings, key=lambda sibling: sibling.written_at)
-    if newest.content_type:
-        put.headers["Content-Type"] = newest.content_type
+def _rewrite(
+    got: Got, bucket: str, key: Data, value: Data, ttl: Ttl | None, content_type: str | None, **options: Any
+) -> Request:
+    """Builds a put that by default keeps the latest expiry and the newest content type of `got`."""
+    if got and content_type is None:
+        content_type = got.siblings[-1].content_type
+    put = write_request("PUT", bucket, key, value, ttl=ttl, content_type=content_type, **options)
+    put.follows_read = True
+    if got and ttl is None:
+        put.headers["X-Quorate-Keep-Ttl"] = "true"
+        expiries = [sibling.expires_at for sibling in got.siblings if sibling.expires_at]
+        if len(expiries) < len(got.siblings):
+            put.query["ttl"] = "never"
+        else:
+            put.expires_ms = round(max(expiries).timestamp() * 1000)
+    return put
 
 
 def _set_sort_key(options: WriteOptions, member: Data) -> None:

@@ -1,4 +1,7 @@
-"""A leased lock on a key of a strong bucket, compatible with `quorate lock` and the Rust client."""
+"""A leased lock on a key of a strong bucket, compatible with `quorate lock` and the Rust client.
+
+In a sorted bucket, the lock is the key's item with the empty sort key.
+"""
 
 import math
 import os
@@ -65,14 +68,16 @@ class Lock:
                 yield Pause(next(pauses))
 
     def _wait_until_free(self, deadline: float) -> Steps[None]:
-        got = yield from get(self._cluster, self._bucket, self._key)
+        got = yield from get(self._cluster, self._bucket, self._key, sort="")
         if got.version is None:
             raise InvalidArgument(f"a lock needs a bucket in strong mode, which {self._bucket!r} is not")
         while got.siblings:
             remaining = deadline - time.monotonic()
             if remaining <= 0:
                 raise Conflict(f"the lock {got.key!r} is still held by {got.value!r}; try again later")
-            changed = yield from wait(self._cluster, self._bucket, self._key, unless=got, seconds=remaining)
+            changed = yield from wait(
+                self._cluster, self._bucket, self._key, sort="", unless=got, seconds=remaining
+            )
             got = got if changed is None else changed
 
     def _try_acquire(self) -> Steps[bool]:
@@ -107,7 +112,7 @@ class Lock:
     def _put(self, version: int, traffic: TrafficClass, timer: Timer) -> Steps[float]:
         """Retries a put until its outcome is known or it times out. Returns the lease's start time."""
         request = write_request(
-            "PUT", self._bucket, self._key, self._holder, if_version=version, ttl=self._lease
+            "PUT", self._bucket, self._key, self._holder, sort="", if_version=version, ttl=self._lease
         )
         request.traffic = traffic
         self._pending_put = request
@@ -155,7 +160,7 @@ class Lock:
         failure = None
         if self._version:
             # Delete only this holder's version: after the lease, another client may hold the lock.
-            request = write_request("DELETE", self._bucket, self._key, if_version=self._version)
+            request = write_request("DELETE", self._bucket, self._key, sort="", if_version=self._version)
             request.traffic = "lock"
             try:
                 yield from send(self._cluster, request, timer)

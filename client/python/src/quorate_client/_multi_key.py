@@ -6,20 +6,20 @@ from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass
 from itertools import islice
-from typing import Any, Generic, TypeVar, Unpack
+from typing import Any, Generic, TypeVar, Unpack, cast
 
 from . import _keys
-from ._arguments import ArgumentValidator, Data, Omitted, duration, invalid, to_bytes
+from ._arguments import ArgumentValidator, Data, Omitted, Ttl, duration, invalid, to_bytes
 from ._call import Request, call, node_timeout
 from ._cluster import Cluster, HttpRequest, Node
-from ._errors import QuorateError, Unavailable, UnknownOutcome, concerns_request
+from ._errors import BatchError, QuorateError, Unavailable, UnknownOutcome, concerns_request
 from ._http import Deadline
 from ._keys import Patch, ReadOptions, WriteOptions
 from ._latency import BATCH_BYTES_MAX, BatchSize
 from ._responses import parse_error, parse_response
 from ._results import Got, Json, Written, parse_got, parse_written
 from ._retry import RetryLoop, is_retryable
-from ._steps import Steps, Timer
+from ._steps import Pause, Steps, Timer, backoff
 
 T = TypeVar("T")
 
@@ -40,8 +40,10 @@ class Entry:
     context: str | None | Omitted = ...
     if_match: Got | Omitted = ...
     if_absent: bool | Omitted = ...
+    if_exists: bool | Omitted = ...
     if_version: int | Omitted = ...
-    ttl: float | None | Omitted = ...
+    resolve: bool | Omitted = ...
+    ttl: Ttl | None | Omitted = ...
     content_type: str | None | Omitted = ...
     again: str | None | Omitted = ...
 
@@ -54,14 +56,14 @@ _DELETE = ArgumentValidator(_keys.delete)
 
 def get_many(
     cluster: Cluster, bucket: str, keys: Iterable[Data | Entry], **options: Unpack[ReadOptions]
-) -> Steps[list[Got | QuorateError]]:
-    """Reads any number of keys. Returns each key's `get` result or error, in input order.
+) -> Steps[list[Got]]:
+    """Reads any number of keys. Returns the results in input order, or raises `BatchError` if any fails.
 
     A `timeout` on the call or the client limits the whole call. Otherwise, it continues while nodes respond.
     """
     timeout = options.pop("timeout", None)
     requests = [_keys.read_request(bucket, it) for it in _arguments(keys, options, _GET)]
-    return (yield from _run(cluster, requests, parse_got, cluster.timer(timeout)))
+    return _all_or_raise((yield from _run(cluster, requests, parse_got, cluster.timer(timeout))))
 
 
 def put_many(
@@ -69,18 +71,18 @@ def put_many(
     bucket: str,
     entries: Mapping[str, Data] | Mapping[bytes, Data] | Iterable[tuple[Data, Data] | Entry],
     *,
-    ttl: float | None = None,
+    ttl: Ttl | None = None,
     content_type: str | None = None,
     **options: Unpack[WriteOptions],
-) -> Steps[list[Written | QuorateError]]:
-    """Writes any number of distinct keys. Returns each key's `put` result or error, in input order.
+) -> Steps[list[Written]]:
+    """Writes any number of distinct keys. Returns the results in input order, or raises `BatchError`.
 
     The writes are independent: some may fail while others succeed. `timeout` is as in `get_many`.
     """
     timeout = options.pop("timeout", None)
     puts = _with_values(entries, {**options, "ttl": ttl, "content_type": content_type}, _PUT)
     requests = [_keys.write_request("PUT", bucket, **it) for it in puts]
-    return (yield from _run(cluster, requests, parse_written, cluster.timer(timeout)))
+    return _all_or_raise((yield from _run(cluster, requests, parse_written, cluster.timer(timeout))))
 
 
 def patch_many(
@@ -88,14 +90,14 @@ def patch_many(
     bucket: str,
     entries: Mapping[str, Patch] | Mapping[bytes, Patch] | Iterable[tuple[Data, Patch] | Entry],
     *,
-    ttl: float | None = None,
+    ttl: Ttl | None = None,
     **options: Unpack[WriteOptions],
-) -> Steps[list[Written | QuorateError]]:
+) -> Steps[list[Written]]:
     """Patches any number of different documents, each as `patch` does. The results are as in `put_many`."""
     timeout = options.pop("timeout", None)
     patches = _with_values(entries, {**options, "ttl": ttl}, _PATCH)
     requests = [_keys.patch_request(bucket, **it) for it in patches]
-    return (yield from _run(cluster, requests, parse_written, cluster.timer(timeout)))
+    return _all_or_raise((yield from _run(cluster, requests, parse_written, cluster.timer(timeout))))
 
 
 def delete_many(
@@ -105,29 +107,52 @@ def delete_many(
     *,
     r: int | None = None,
     **options: Unpack[WriteOptions],
-) -> Steps[list[Written | QuorateError]]:
-    """Deletes any number of distinct keys. Returns each key's `delete` result or error, in input order.
+) -> Steps[list[Written]]:
+    """Deletes any number of distinct keys. Returns the results in input order, or raises `BatchError`.
 
     The deletes are independent: some may fail while others succeed. `timeout` is as in `get_many`.
     """
     timeout = options.pop("timeout", None)
     deletes = _arguments(keys, options, _DELETE)
     _reject_duplicates(deletes)
-    requests = dict(enumerate(_keys.write_request("DELETE", bucket, **it) for it in deletes))
-    reads = {at: _keys.read_before(it, r) for at, it in requests.items() if _keys.must_read(it)}
+    requests = [_keys.write_request("DELETE", bucket, **it) for it in deletes]
     timer = cluster.timer(timeout)
     results: dict[int, Written | QuorateError] = {}
-    for at, got in zip(reads, (yield from _run(cluster, reads.values(), parse_got, timer)), strict=True):
-        try:
-            if isinstance(got, QuorateError):
-                raise got
-            _keys.limit_delete(requests[at], got)
-        except QuorateError as error:
-            results[at] = requests.pop(at).final_error(error)
-    results.update(
-        zip(requests, (yield from _run(cluster, requests.values(), parse_written, timer)), strict=True)
+    pending = dict(enumerate(requests))
+    for pause in islice(backoff(), _keys.DELETE_ROUNDS_MAX):
+        reads = {at: _keys.read_before(it, r) for at, it in pending.items() if _keys.must_read(it)}
+        for at, got in zip(reads, (yield from _run(cluster, reads.values(), parse_got, timer)), strict=True):
+            try:
+                if isinstance(got, QuorateError):
+                    raise got
+                pending[at] = _keys.limit_delete(pending[at], got)
+            except QuorateError as error:
+                results[at] = pending.pop(at).final_error(error)
+        written = yield from _run(cluster, pending.values(), parse_written, timer)
+        results.update(zip(pending, written, strict=True))
+        pending = {at: requests[at] for at, it in pending.items() if _keys.must_read_again(it, results[at])}
+        if not pending:
+            break
+        yield from timer.wait(Pause(pause))
+    return _all_or_raise([results[at] for at in range(len(requests))])
+
+
+def _all_or_raise(results: list[T | QuorateError]) -> list[T]:
+    failures = [it for it in results if isinstance(it, QuorateError)]
+    if not failures:
+        return cast(list[T], results)
+    unknown = [it for it in failures if it.maybe_applied]
+    applied = sum(isinstance(it, Written) for it in results)
+    counts = f"writes applied: {applied}, with an unknown outcome: {len(unknown)}"
+    outcome = counts if applied or unknown else "nothing was applied"
+    cause = (unknown or failures)[0]
+    error = BatchError(
+        f"{len(failures)} of {len(results)} keys failed ({outcome}). This error's `results` has each key's "
+        f"result or error; repeat only those that failed. Entry {results.index(cause)}: {cause}"
     )
-    return [results[at] for at in range(len(deletes))]
+    error.results, error.maybe_applied = results, bool(applied or unknown)
+    error.code, error.limit, error.cause_code = cause.code, cause.limit, cause.cause_code
+    raise error from cause
 
 
 def _arguments(
@@ -141,8 +166,7 @@ def _arguments(
         if not isinstance(entry, Entry):
             entry = Entry(*entry) if isinstance(entry, tuple) and len(entry) == 2 else Entry(entry)
         overrides = {name: value for name, value in vars(entry).items() if value is not ... or name == "key"}
-        validator.check((), overrides)
-        calls.append({**common, **overrides})
+        calls.append({**common, **validator.check((), overrides)[1]})
     return calls
 
 
@@ -157,6 +181,7 @@ def _with_values(
 
 
 def _reject_duplicates(writes: list[Json]) -> None:
+    """A node sees only one batch at a time, so it cannot check a whole call."""
     seen = set()
     for write in writes:
         name = to_bytes(write["key"]), to_bytes(write.get("sort", ""))
@@ -210,7 +235,8 @@ def _operation_of(request: Request) -> _Operation:
         "value": request.body if request.method in ("PUT", "POST") else None,
         "content_type": headers.get("Content-Type"),
         "context": headers.get("X-Quorate-Context"),
-        "if_match": headers.get("If-Match", "").strip('"') or None,
+        "if_match": headers.get("If-Match", "")[1:-1] or None,
+        "if_exists": headers.get("If-Match") == "*" or None,
         "if_absent": "If-None-Match" in headers or None,
     }
     fields: Json = {name: value for name, value in given.items() if value is not None and value is not ...}

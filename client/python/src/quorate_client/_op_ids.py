@@ -3,10 +3,14 @@
 The timestamp is the cluster time reported by nodes, advanced by the monotonic clock. The wall clock may be
 wrong, and is used only to detect a suspended host. A writer has at most one write in progress, so a key can
 recognise every retry by remembering only each writer's last write.
+
+Copies of a process from one memory snapshot must not share a writer. The only signs of being a copy are
+that time has passed and that the connections are gone, so either discards the idle writers.
 """
 
 import os
 import time
+from collections.abc import Callable
 from typing import NamedTuple
 
 # The estimate of cluster time may have drifted if no fast response has confirmed it for this long.
@@ -14,6 +18,7 @@ _FRESH_SECONDS = 60
 # A slower response gives only a lower bound on the cluster time.
 _FAST_RESPONSE_SECONDS = 0.25
 _SEQUENCE_MAX = 0xFFFF
+_IDLE_SECONDS_MAX = 5
 
 
 class _ClockEstimate(NamedTuple):
@@ -24,12 +29,26 @@ class _ClockEstimate(NamedTuple):
     fresh_until: float
 
 
+class _IdleWriter(NamedTuple):
+    suffix: int
+    """The next id, without its timestamp."""
+    monotonic: float
+    wall: float
+    is_connected: Callable[[], bool]
+
+    def is_reusable(self) -> bool:
+        ages = time.monotonic() - self.monotonic, time.time() - self.wall
+        return all(0 <= age < _IDLE_SECONDS_MAX for age in ages) and self.is_connected()
+
+
 class OpIdAllocator:
     """Thread-safe without a mutex, which a forked child could inherit in the locked state."""
 
     def __init__(self) -> None:
         self._estimate: _ClockEstimate | None = None
-        self._idle: tuple[int, list[int]] = os.getpid(), []
+        self._idle: tuple[int, list[_IdleWriter]] = os.getpid(), []
+        self.is_connected: Callable[[], bool] = lambda: False
+        """Tells whether the connection of the latest response is still open."""
 
     def is_fresh(self) -> bool:
         """False if the client must fetch the cluster time before it allocates an id."""
@@ -56,7 +75,9 @@ class OpIdAllocator:
     def allocate(self, *, has_timestamp: bool) -> str:
         """Takes an idle writer, and returns the id of its next write."""
         try:
-            suffix = self._idle_writers().pop()
+            while not (idle := self._idle_writers().pop()).is_reusable():
+                pass
+            suffix = idle.suffix
         except IndexError:
             writer = int.from_bytes(os.urandom(8)) << 16
             suffix = writer & ~(0xF << 76 | 0x3 << 62) | 0x8 << 76 | 0x2 << 62
@@ -68,9 +89,11 @@ class OpIdAllocator:
         """Makes a writer reusable after a single attempt with a final response. Others are discarded."""
         suffix = int(op_id[12:], 16)
         if suffix & _SEQUENCE_MAX < _SEQUENCE_MAX:
-            self._idle_writers().append(suffix + 1)
+            self._idle_writers().append(
+                _IdleWriter(suffix + 1, time.monotonic(), time.time(), self.is_connected)
+            )
 
-    def _idle_writers(self) -> list[int]:
+    def _idle_writers(self) -> list[_IdleWriter]:
         # A forked child needs new writer ids, because its parent keeps using the inherited ones.
         if self._idle[0] != os.getpid():
             self._idle = os.getpid(), []

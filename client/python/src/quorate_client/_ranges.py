@@ -54,8 +54,8 @@ def find(
     """Yields the keys whose indexed field is `term`, or is in the range. `stop` is excluded.
 
     Numbers are compared exactly; pass an `int` or `str` if a float would round. With `skipped`, yields
-    instead the keys that could not be fully indexed: the value is not JSON or exceeds 256 KiB, or the field
-    has the wrong type or over 64 elements. For the whole index, pass `start=""`.
+    instead the keys whose value is not JSON, or whose field has the wrong type. For the whole index,
+    pass `start=""`.
     """
     if sum([term is not ..., (prefix, start, stop) != (..., ..., ...), skipped]) != 1:
         raise invalid('give either a term, or a range, or `skipped`; start="" finds the whole index')
@@ -103,9 +103,10 @@ def feed(
 ) -> Stream[FeedPage]:
     """Yields pages of a bucket's changes, indefinitely or `until_current`. See `FeedPage` for their use.
 
-    Without a cursor, a snapshot comes first, unless `from_now`. If the cursor is no longer valid, a new
-    snapshot starts automatically. `part=(1, 4)` follows a quarter of the keys; `limit` is the page size.
-    Raises `Unavailable` if too few nodes are reachable for `retry_for` seconds.
+    Without a cursor, a snapshot comes first, unless `from_now`, which starts when the first page is read.
+    If the cursor is no longer valid, a new snapshot starts automatically. `part=(1, 4)` follows a quarter of
+    the keys; `limit` is the page size. Raises `Unavailable` if too few nodes are reachable for `retry_for`
+    seconds.
     """
 
     def parse_page(json: Json, _: Reply) -> FeedPage:

@@ -5,6 +5,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
+from weakref import WeakValueDictionary
 
 from ._errors import Conflict, InvalidArgument
 from ._json import decode
@@ -24,7 +25,7 @@ class Sibling:
     """True in mode `document`, where the value is merged from many writes."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, weakref_slot=True)
 class Got:
     """The state of a key or item. If it is missing or deleted, the result has no values and is falsy.
 
@@ -48,7 +49,7 @@ class Got:
 
     @property
     def values(self) -> list[bytes]:
-        """All values: more than one if there were concurrent writes."""
+        """All values, oldest first: more than one if there were concurrent writes."""
         return [sibling.value for sibling in self.siblings]
 
     @property
@@ -65,8 +66,18 @@ class Got:
             return None
         with suppress(ValueError, RecursionError):
             if isinstance(document := decode(self.value.decode()), dict):
+                _decoded_reads[self.context] = self
                 return document
         raise InvalidArgument(f"{self.key!r} does not hold a JSON object; read its `value`")
+
+
+_decoded_reads: WeakValueDictionary[object, Got] = WeakValueDictionary()
+
+
+def source_text(context: object) -> str:
+    """Returns the text of the `document` that was read with this context, while the caller has that read."""
+    got = _decoded_reads.get(context)
+    return got.values[0].decode() if got else ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,14 +85,14 @@ class Written:
     """A write that has reached its quorum."""
 
     context: str | None
-    """The context for the key's next write. None for a document or with concurrent siblings: read first."""
+    """The context for the key's next write. It covers no value that the writer has not seen."""
     version: int | None
     """In strong buckets: the key's version after the write."""
     durable_on: list[str]
     """The nodes that had the write on disk before the response."""
     op_id: str
     values_omitted: bool = False
-    """True if the key's other values did not fit into the response. `context` is then None."""
+    """True if the key's other values did not fit into the response."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +122,8 @@ def parse_sibling(json: Json) -> Sibling:
     value = json["value"].encode() if "value" in json else b64decode(json["value_base64"])
     expires_at = datetime.fromisoformat(json["expires_at"]) if "expires_at" in json else None
     written_at = datetime.fromisoformat(json["written_at"])
-    is_document = json.get("op_id") == "0" * 32  # A merged document has an all-zero operation id.
+    # A merged value has an all-zero operation id, and is either a document or a counter's sum.
+    is_document = json.get("op_id") == "0" * 32 and value.startswith(b"{")
     return Sibling(value, json.get("content_type"), written_at, expires_at, is_document)
 
 
@@ -126,11 +138,5 @@ def parse_got(json: Json, key: str = "") -> Got:
 
 
 def parse_written(json: Json) -> Written:
-    op_id, version = json["op_id"], json.get("version")
-    # The node's context covers all siblings, so a write with it would replace values that were never read.
-    has_others = version is None and any(
-        sibling["op_id"] != op_id and not sibling.get("tombstone") for sibling in json["siblings"]
-    )
-    omitted = json.get("values_omitted", False)
-    context = None if has_others or omitted else json["context"]
-    return Written(context, version, json["durable_on"], op_id, omitted)
+    context, omitted = json.get("context") or None, json.get("values_omitted", False)
+    return Written(context, json.get("version"), json["durable_on"], json["op_id"], omitted)
