@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     message_and_sync_counts::http_address, system_stats::quorate_binary, terminal::print_note,
+    units,
 };
 
 /// The faults of a run, ordered by time.
@@ -114,7 +115,7 @@ impl FromStr for Fault {
             )
         };
         let (what, at) = text.split_once('@').ok_or_else(|| invalid("missing time"))?;
-        let at = humantime::parse_duration(at).map_err(|_| invalid("invalid time"))?;
+        let at = units::parse_duration(at).map_err(|_| invalid("invalid time"))?;
         let mut words = what.split([' ', ',']).filter(|word| !word.is_empty());
         let action = words.next().and_then(|word| Action::from_str(word, false).ok());
         let action = action.ok_or_else(|| invalid("unknown action"))?;
@@ -138,7 +139,7 @@ impl Fault {
 
     /// Applies the fault to a model of the cluster. Fails where `quorate dev` would.
     fn simulate(&self, nodes: &mut [DevNode]) -> Result<(), String> {
-        let at = humantime::format_duration(self.at);
+        let at = units::duration(self.at);
         let impossible = |reason: &str| Err(format!("\"{} @{at}\" {reason}", self.name()));
         let count = nodes.len();
         if self.nodes.iter().any(|number| *number > count) {

@@ -9,14 +9,16 @@ use std::{
 
 use bytesize::ByteSize;
 use clap::{Args, Parser, Subcommand, ValueEnum, builder::ArgPredicate, value_parser};
-use humantime::parse_duration;
 use quorate_wire::{ErrorBody, ErrorCode, frame::VALUE_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::Notify;
 
 use crate::{
-    driver::TargetStore, fault::FaultSchedule, key_value_generator::VALUE_BYTES_MIN, units,
+    driver::TargetStore,
+    fault::FaultSchedule,
+    key_value_generator::VALUE_BYTES_MIN,
+    units::{self, parse_duration},
 };
 
 /// How long `--verify` waits for a missing write. It may still be in an undelivered hint.

@@ -147,8 +147,8 @@ fn describe_load(options: &PeersOptions) -> String {
         units::count(options.records as u64),
         options.value_bytes,
         options.rounds,
-        humantime::format_duration(options.duration),
-        humantime::format_duration(options.warm_up),
+        units::duration(options.duration),
+        units::duration(options.warm_up),
     )
 }
 

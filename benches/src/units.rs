@@ -1,13 +1,28 @@
-//! Formats times, sizes and counts for display. The JSON report uses plain numbers instead.
+//! Parses durations, and formats times, sizes and counts for display.
+//!
+//! The JSON report uses plain numbers instead.
 
 use std::time::Duration;
 
 use bytesize::ByteSize;
 use indicatif::{HumanCount, HumanFloatCount};
+use jiff::{
+    SpanRelativeTo,
+    fmt::friendly::{SpanParser, SpanPrinter},
+};
+
+/// Parses a duration such as `500us`, `10s` or `1h30m`. Rejects months and years, whose length varies.
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, jiff::Error> {
+    let span = SpanParser::new().parse_span(if text == "0" { "0s" } else { text })?;
+    span.to_duration(SpanRelativeTo::days_are_24_hours())?.try_into()
+}
+
+/// Formats a duration exactly: `1m 30s`.
+pub(crate) fn duration(duration: Duration) -> String {
+    SpanPrinter::new().unsigned_duration_to_string(&duration)
+}
 
 /// Formats microseconds with three significant digits and a fitting unit: `740 µs`, `1.25 ms`.
-///
-/// humantime would print `1ms 250us`, which is hard to compare down a column.
 pub(crate) fn time(micros: f64) -> String {
     let (number, unit) = match micros {
         ..999.5 => (micros, "µs"),

@@ -204,7 +204,7 @@ impl<'a> QuorumResults<'a> {
                 self.n,
                 self.site,
                 units::count(self.options.rate),
-                humantime::format_duration(self.options.duration)
+                units::duration(self.options.duration)
             ),
             self.summary_table(),
             format!(

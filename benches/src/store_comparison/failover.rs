@@ -79,7 +79,7 @@ pub(super) async fn compare(options: &PeersOptions) -> Result<bool, ErrorBody> {
          error or {ETCD_ATTEMPT_TIMEOUT:?}, for up to {ETCD_REQUEST_TIMEOUT:?}.",
         run.load().describe(),
         options.rounds,
-        humantime::format_duration(options.duration),
+        units::duration(options.duration),
     );
     let settings = describe_setup(options, load, &[StoreProduct::Quorate, StoreProduct::Etcd])?;
     let mut cases = Vec::new();

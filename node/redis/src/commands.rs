@@ -12,10 +12,10 @@ pub(crate) mod zsets;
 
 use std::{fmt::Debug, sync::Arc};
 
+use bigdecimal::BigDecimal;
 use bytes::Bytes;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
-use rust_decimal::Decimal;
 
 use crate::{glob::Glob, resp::Reply, value::KeyState};
 
@@ -78,6 +78,13 @@ impl CommandEnv {
     /// Returns the cluster time, or an error reply if the node's clock is not synchronized yet.
     pub(crate) fn now_ms(&self) -> Result<u64, Reply> {
         self.time_ms.ok_or_else(clock_unsynced_error)
+    }
+
+    /// Rejects the removal of an expiry if the bucket has a time to live, which would take its place.
+    pub(crate) fn check_may_persist(&self) -> Result<(), Reply> {
+        let message =
+            "the bucket has a ttl, so every key expires; use EXPIRE to extend a key's life";
+        self.ttl_ms.map_or(Ok(()), |_| Err(Reply::error(message)))
     }
 
     /// Returns a random index below `len`, which must not be zero.
@@ -146,33 +153,33 @@ pub(crate) fn parse_float(text: &[u8]) -> Option<f64> {
     number.filter(|number: &f64| number.is_finite() || is_infinity(number))
 }
 
-/// Adds two numbers in decimal arithmetic where possible, to avoid binary rounding errors. `not_a_number` is
-/// the error message if the stored value is not a number.
+/// The most characters, and the most decimal places, of a number that `INCRBYFLOAT` accepts. This bounds its
+/// work, and suffices for every sum of 64-bit floats in their usual notation.
+const DECIMAL_DIGITS_MAX: usize = 1_024;
+
+/// Adds two decimal numbers exactly. `not_a_number` is the error message if the stored value is not a number.
 pub(crate) fn add_decimals(
     current: Option<&Bytes>,
     by: &Bytes,
     not_a_number: &str,
 ) -> Result<Bytes, Reply> {
-    let invalid = || Reply::error(not_a_number);
-    let zero = Bytes::from_static(b"0");
-    let current = current.unwrap_or(&zero);
-    let first = parse_float(current).ok_or_else(invalid)?;
-    let second = parse_float(by).ok_or_else(|| Reply::error("value is not a valid float"))?;
-    let exact = |bytes: &Bytes| {
-        let text = std::str::from_utf8(bytes).ok()?;
-        let number = text.parse::<Decimal>();
-        number.or_else(|_| Decimal::from_scientific(text)).ok()
+    let out_of_range = || Reply::error("increment would produce NaN or Infinity");
+    let parse = |text: &[u8], invalid: &str| {
+        if parse_float(text).is_some_and(f64::is_infinite) {
+            return Err(out_of_range());
+        }
+        let is_valid = text.len() <= DECIMAL_DIGITS_MAX && parse_float(text).is_some();
+        let number = is_valid.then(|| BigDecimal::parse_bytes(text, 10)).flatten();
+        let scale = |number: &BigDecimal| number.fractional_digit_count().unsigned_abs();
+        let number = number.filter(|number| scale(number) <= DECIMAL_DIGITS_MAX as u64);
+        number.ok_or_else(|| Reply::error(invalid))
     };
-    let sum = exact(current).zip(exact(by));
-    if let Some(sum) = sum.and_then(|(first, second)| first.checked_add(second)) {
-        return Ok(sum.normalize().to_string().into());
-    }
-    let sum = first + second;
-    if sum.is_finite() {
-        Ok(sum.to_string().into())
-    } else {
-        Err(Reply::error("increment would produce NaN or Infinity"))
-    }
+    let first = parse(current.map_or(b"0", |current| current), not_a_number)?;
+    let sum = first + parse(by, "value is not a valid float")?;
+    let sum = sum.normalized().to_plain_string();
+    // Store only what the next increment can read.
+    parse(sum.as_bytes(), "increment would produce a number that is out of range")?;
+    Ok(sum.into())
 }
 
 /// The maximum number of random elements in one reply, if repetitions are allowed.

@@ -3,6 +3,7 @@
 use std::{fmt, time::Duration};
 
 use bytesize::ByteSize;
+use jiff::fmt::friendly::SpanPrinter;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use toml::Value;
 
@@ -34,8 +35,10 @@ fn deserialize_with_unit<'de, D: Deserializer<'de>>(
 impl<'de> Deserialize<'de> for SizeSetting {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let text = deserialize_with_unit(from, ["MiB", "GiB"])?;
-        let size = text.parse().map(|ByteSize(bytes)| Self(bytes));
-        size.map_err(|_| D::Error::custom(format!("{text:?} is not a size like 512MiB or 8GiB")))
+        // The parser saturates if a size is too large.
+        let size = text.parse().ok().filter(|size| *size != ByteSize(u64::MAX));
+        let invalid = || D::Error::custom(format!("{text:?} is not a size like 512MiB or 8GiB"));
+        size.map(|ByteSize(bytes)| Self(bytes)).ok_or_else(invalid)
     }
 }
 
@@ -60,6 +63,6 @@ impl Serialize for DurationSetting {
 
 impl fmt::Display for DurationSetting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        humantime::format_duration(self.0).fmt(f)
+        f.write_str(&SpanPrinter::new().unsigned_duration_to_string(&self.0))
     }
 }

@@ -1,35 +1,38 @@
 //! Durations, sizes, times and bytes as text, and back.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use bytesize::ByteSize;
+use bytesize::{ByteSize, ParseOptions};
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use jiff::{SpanRelativeTo, civil::DateTime, fmt::friendly::SpanParser};
 use quorate_wire::{JobProgress, error::shorten};
 
-/// The maximum length of a duration's text. `humantime` may panic on texts that add up to exactly
-/// 2^64 seconds, and all of those are longer than this.
-const DURATION_CHARS_MAX: usize = 20;
-/// The end of the year 9999 in Unix milliseconds. RFC 3339 cannot express later times.
-const RFC3339_MS_MAX: u64 = 253_402_300_799_999;
+/// The longest time to live, about 6,800 years. RFC 3339 cannot express an expiry after the year 9999.
+const TTL_DAYS_MAX: u64 = 2_500_000;
+const UNIX_EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
-/// Parses a duration such as `250ms`, `5s`, `1h30m` or `7d`. A number without a unit is in seconds.
+/// Parses a duration such as `250ms`, `5s`, `1h30m` or `7d`. A number without a unit is in seconds. Months
+/// and years are rejected, because their length varies.
 ///
 /// The result is a whole number of milliseconds that fits into a `u64`, as the protocol needs it.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    if text.len() > DURATION_CHARS_MAX {
-        return Err(format!("{:?} is too long", shorten(text)));
-    }
-    let duration = match text.parse() {
-        Ok(seconds) => Duration::from_secs(seconds),
-        Err(_) => humantime::parse_duration(text)
-            .map_err(|_| format!("{text:?} is not a duration like 250ms, 5s, 2m, 1h or 7d"))?,
+    let with_unit = |_| {
+        let span = SpanParser::new().parse_span(text)?;
+        Duration::try_from(span.to_duration(SpanRelativeTo::days_are_24_hours())?)
     };
+    let duration = text.parse().map(Duration::from_secs).or_else(with_unit).map_err(|_| {
+        format!(
+            "{:?} is not a duration like 250ms, 5s, 30m, 1h or 7d; write units in lower case, and months \
+             or years in days",
+            shorten(text)
+        )
+    })?;
     // Reject instead of rounding: a time to live rounded to 0 ms would mean that the value never expires.
     match u64::try_from(duration.as_millis()) {
         Ok(ms) if Duration::from_millis(ms) == duration => Ok(duration),
-        Ok(_) => Err(format!("{text:?} is not a whole number of milliseconds")),
-        Err(_) => Err(format!("{text:?} is too long")),
+        Ok(_) => Err(format!("{:?} is not a whole number of milliseconds", shorten(text))),
+        Err(_) => Err(format!("{:?} is too long", shorten(text))),
     }
 }
 
@@ -39,10 +42,10 @@ pub fn parse_ttl(text: &str) -> Result<u64, String> {
         return Ok(0);
     }
     match u64::try_from(parse_duration(text)?.as_millis()) {
-        Ok(0) | Err(_) => {
-            Err("a ttl must be longer than zero; write `never` for no expiry".to_owned())
-        }
-        Ok(ms) => Ok(ms),
+        Ok(ms) if (1..=TTL_DAYS_MAX * 86_400_000).contains(&ms) => Ok(ms),
+        Ok(_) | Err(_) => Err(format!(
+            "a time to live must be from 1ms to {TTL_DAYS_MAX}d; write `never` for no expiry"
+        )),
     }
 }
 
@@ -55,10 +58,10 @@ pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     Ok(timeout)
 }
 
-/// Parses a size such as `100`, `64KiB` or `1MiB`.
+/// Parses a size such as `100`, `64KiB` or `1MiB`. Rejects `1M`, which other programs read as `1MiB` or `1MB`.
 pub fn parse_size(text: &str) -> Result<u32, String> {
-    let size: ByteSize =
-        text.parse().map_err(|_| format!("{text:?} is not a size like 100, 64KiB or 1MiB"))?;
+    let size = ParseOptions::default().reject_short_units().parse(text);
+    let size = size.map_err(|_| format!("{text:?} is not a size like 100, 64KiB, 1MiB or 1MB"))?;
     u32::try_from(size.as_u64()).map_err(|_| format!("{text:?} is too large"))
 }
 
@@ -67,8 +70,7 @@ pub fn format_size(bytes: u64) -> String {
     ByteSize(bytes).display().iec().to_string()
 }
 
-/// Formats seconds in their two largest units, for example `90d00h`. (humantime would print that as
-/// `2months 29days 2h 52m 48s`.)
+/// Formats seconds in their two largest units, for example `90d00h`.
 pub fn format_duration(seconds: u64) -> String {
     match seconds {
         0..60 => format!("{seconds}s"),
@@ -93,8 +95,7 @@ pub fn format_progress(job: JobProgress) -> String {
 
 /// Formats Unix milliseconds as RFC 3339. Times after the year 9999 are shown as its end.
 pub fn rfc3339(unix_ms: u64) -> String {
-    let time = UNIX_EPOCH + Duration::from_millis(unix_ms.min(RFC3339_MS_MAX));
-    humantime::format_rfc3339_millis(time).to_string()
+    format!("{:.3}Z", UNIX_EPOCH.saturating_add(Duration::from_millis(unix_ms)))
 }
 
 /// Encodes bytes in lowercase hex.
@@ -150,13 +151,26 @@ mod tests {
         assert_eq!(parse_duration("1h30m"), Ok(Duration::from_mins(90)));
         assert_eq!(parse_duration("7d"), Ok(Duration::from_hours(7 * 24)));
         let overflows = ["18446744073709551615", "18446744073709551615s1000ms"];
-        for bad in ["soon", "5x", "", "-1s", "500us"].into_iter().chain(overflows) {
+        assert_eq!(parse_duration("90d00h"), Ok(Duration::from_hours(90 * 24)));
+        assert_eq!(parse_duration("1.5s"), Ok(Duration::from_millis(1_500)));
+        let invalid =
+            ["soon", "5x", "", "-1s", "1s ago", "500us", "30M", "1H", "1month", "1y", "P1D"];
+        for bad in invalid.into_iter().chain(overflows) {
             assert!(parse_duration(bad).is_err(), "{bad}");
         }
         assert!(parse_timeout("0s").is_err());
         assert_eq!(parse_size("1MiB"), Ok(1 << 20));
         assert_eq!(["100", "100B"].map(parse_size), [Ok(100), Ok(100)]);
-        assert!(parse_size("9999MiB").is_err());
+        assert!(parse_size("9999MiB").is_err() && parse_size("1M").is_err());
+    }
+
+    #[test]
+    fn ttl_that_cannot_be_honoured_is_rejected() {
+        assert_eq!(["never", "1ms", "30"].map(parse_ttl), [Ok(0), Ok(1), Ok(30_000)]);
+        for bad in ["0", "0s", "0d", "2500001d", "9007199254740991"] {
+            assert!(parse_ttl(bad).unwrap_err().contains("`never`"), "{bad}");
+        }
+        assert!(parse_ttl("0.1ms").is_err());
     }
 
     #[test]

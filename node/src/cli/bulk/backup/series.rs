@@ -4,10 +4,10 @@
 
 use std::time::{Duration, SystemTime};
 
+use jiff::Timestamp;
 use quorate_server::view::text_formats::rfc3339;
 use quorate_wire::ErrorCode;
 use serde_json::json;
-use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use super::{
     folder::{
@@ -360,9 +360,10 @@ pub(super) fn parse_time_from_backup_name(name: &str) -> Option<u64> {
 
 /// Parses an RFC 3339 time into Unix milliseconds.
 pub(super) fn parse_time(text: &str) -> Result<u64, &'static str> {
-    let time = OffsetDateTime::parse(text, &Rfc3339)
+    let time: Timestamp = text
+        .parse()
         .map_err(|_| "expected a time such as 2027-01-31T14:00:00Z or 2027-01-31T15:00:00+01:00")?;
-    Ok(u64::try_from(time.unix_timestamp_nanos() / 1_000_000).unwrap_or(0))
+    Ok(u64::try_from(time.as_millisecond()).unwrap_or(0))
 }
 
 /// Returns how long before `now_ms` a manifest's time was, or `None` if it is invalid or in the future.
