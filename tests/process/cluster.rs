@@ -5,6 +5,7 @@
 mod client_library;
 mod client_operations;
 mod handoff;
+mod redis_conditions;
 mod redis_documents;
 mod redis_guarantees;
 mod redis_pubsub;

@@ -11,11 +11,12 @@
 //! A script or transaction that runs out of time or memory is rolled back, and deferred until the server can
 //! provide more.
 //!
-//! In buckets that are not strong, a write replaces what was read, and two nodes may write at the
-//! same time. Then the bucket's mode decides what is kept.
+//! In buckets that are not strong, two nodes can both pass the condition during a failure. Then the bucket's
+//! mode decides what is kept.
 
 mod error_replies;
 mod memory_accounting;
+mod write_request;
 
 use std::collections::VecDeque;
 
@@ -26,6 +27,7 @@ use quorate_wire::{
 };
 
 pub use self::error_replies::{error_if_siblings_conflict, error_reply, key_siblings_error};
+use self::write_request::SeenState;
 use crate::{
     command::{EffectOnValue, KeyCommand, PutWithCausalContext},
     commands::CommandEnv,
@@ -133,6 +135,8 @@ pub struct KeyQueue<W> {
     charge_reply: fn(&mut W, usize) -> bool,
     /// The estimated memory of the last write, and of the state that was kept with it.
     last_write_memory_bytes: usize,
+    /// The pending write without its condition, for when too few replicas are reachable to check that.
+    unconditional_write: Option<WriteRequest>,
     /// Why the current submission was deferred, if it was.
     defer_reason: Option<DeferralReason>,
 }
@@ -155,6 +159,7 @@ impl<W> KeyQueue<W> {
             reserve: |_, _| true,
             charge_reply: |_, _| true,
             last_write_memory_bytes: 0,
+            unconditional_write: None,
             defer_reason: None,
         }
     }
@@ -257,6 +262,7 @@ impl<W> KeyQueue<W> {
             return None;
         };
         let jobs = std::mem::take(jobs);
+        self.unconditional_write = None;
         Some(self.start_read(jobs))
     }
 
@@ -395,6 +401,12 @@ impl<W> KeyQueue<W> {
     ) -> Option<Request> {
         let mut entry = base.entry;
         entry.changed = false;
+        let seen = SeenState {
+            exists: entry.value.is_some(),
+            expires_at_ms: entry.expires_at_ms,
+            version: base.version,
+            context: base.context,
+        };
         // Check expiry by this node's clock only if the state is cached from our last write. After a
         // real read, the replicas have already decided whether the value has expired. Overruling them
         // could hide a value that another node still shows.
@@ -466,7 +478,8 @@ impl<W> KeyQueue<W> {
             // Read the key again when the submission resumes, because the delay may be long.
             return Some(self.start_read(jobs));
         }
-        if !entry.changed {
+        // Only a strong key has a version, for which it matters that a value was created and deleted again.
+        if !entry.changed || (self.mode != Mode::Strong && !seen.exists && entry.value.is_none()) {
             if !was_read {
                 return Some(self.start_read(jobs));
             }
@@ -474,10 +487,7 @@ impl<W> KeyQueue<W> {
             done.extend(jobs.into_iter().map(|job| job.waiter).zip(results));
             return None;
         }
-        let write = WriteRequest {
-            if_version: base.version,
-            ..self.build_write_request(&jobs, &entry, base.context, env)
-        };
+        let write = self.build_write_request(&jobs, &entry, seen, env);
         Some(self.start_write(jobs, results, entry, write))
     }
 
@@ -488,45 +498,9 @@ impl<W> KeyQueue<W> {
         entry: KeyState,
         write: WriteRequest,
     ) -> Request {
-        let is_delete = entry.value.is_none();
         let kept = self.keep_state_if_cacheable(entry, write.value.as_deref().unwrap_or_default());
         self.phase = QueuePhase::Writing(jobs, results, kept);
-        if is_delete { Request::Delete(write) } else { Request::Put(write) }
-    }
-
-    /// Builds the write that stores `entry`, the batch's result. `context` comes from the preceding read.
-    fn build_write_request(
-        &mut self,
-        jobs: &[AtomicCommandGroup<W>],
-        entry: &KeyState,
-        context: Option<Bytes>,
-        env: &CommandEnv,
-    ) -> WriteRequest {
-        let mut write = WriteRequest {
-            expires_at_ms: entry.expires_at_ms,
-            context,
-            ..self.common_write_fields()
-        };
-        let is_delete = entry.value.is_none();
-        let can_renew = matches!(self.mode, Mode::Siblings | Mode::Document);
-        // Send expiry changes as renewals, because rewriting the value would undo a concurrent delete.
-        if can_renew && !is_delete && jobs.iter().all(only_changes_expiry) {
-            write.update = UpdateKind::Renew;
-            write.value = Some(Bytes::new());
-            write.ttl_ms = write.expires_at_ms.is_none().then_some(0);
-        } else if self.mode == Mode::Document && !is_delete {
-            write.update = UpdateKind::Patch;
-            write.value =
-                Some(document_as_hash::build_merge_patch(jobs.iter().flat_map(|job| &job.steps)));
-            // Omit the context, so that the node reads a newer one, which causes fewer conflicts.
-            write.context = None;
-            // A patch preserves the expiry, so set it only to override the bucket's default TTL.
-            write.expires_at_ms = env.ttl_ms.and(entry.expires_at_ms);
-        } else {
-            write.value = entry.value.as_ref().map(Value::encode);
-            self.value_bytes = write.value.as_ref().map_or(0, Bytes::len);
-        }
-        write
+        put_or_delete(write)
     }
 
     fn on_node_response(
@@ -535,6 +509,11 @@ impl<W> KeyQueue<W> {
         env: &mut CommandEnv,
         done: &mut Vec<(W, CommandReplies)>,
     ) -> Option<Request> {
+        if let Some(write) = self.unconditional_write.take()
+            && matches!(&response, Response::Error(error) if error.code == ErrorCode::Unavailable)
+        {
+            return Some(put_or_delete(write));
+        }
         let phase = std::mem::replace(&mut self.phase, QueuePhase::Idle);
         match (phase, response) {
             (QueuePhase::Reading(jobs), Response::Got(reply)) => {
@@ -560,10 +539,16 @@ impl<W> KeyQueue<W> {
                 done.extend(jobs.into_iter().map(|job| job.waiter).zip(results));
             }
             (QueuePhase::Incrementing(jobs, amounts), Response::Written(reply)) => {
-                let mut sum = reply.number.unwrap_or_default().wrapping_sub(amounts.iter().sum());
-                for (job, number) in jobs.into_iter().zip(amounts) {
-                    sum = sum.wrapping_add(number);
-                    done.push((job.waiter, Ok(Some(vec![Reply::Integer(sum)]))));
+                let mut later: i64 = amounts.iter().sum();
+                for (job, amount) in jobs.into_iter().zip(amounts) {
+                    later -= amount;
+                    let sum = reply.number.and_then(|last| last.checked_sub(later));
+                    let overflow =
+                        || Reply::error("the increment was applied, but the sum exceeds 64 bits");
+                    done.push((
+                        job.waiter,
+                        Ok(Some(vec![sum.map_or_else(overflow, Reply::Integer)])),
+                    ));
                 }
             }
             (QueuePhase::CausalPutting(jobs), Response::Written(_)) => {
@@ -619,6 +604,7 @@ impl<W> KeyQueue<W> {
         if let Some(first) = reply.siblings.into_iter().next() {
             self.value_bytes = first.value.as_ref().map_or(0, Bytes::len);
             entry.expires_at_ms = first.expires_at_ms;
+            entry.content_type = first.content_type;
             let decode = if self.mode == Mode::Document {
                 document_as_hash::document_to_hash
             } else {
@@ -639,6 +625,10 @@ impl<W> KeyQueue<W> {
             value_error,
         }
     }
+}
+
+fn put_or_delete(write: WriteRequest) -> Request {
+    if write.value.is_some() { Request::Put(write) } else { Request::Delete(write) }
 }
 
 /// True for a transaction, a script, or any other command whose cost is not bounded by its size.
@@ -700,11 +690,6 @@ pub fn run_atomically(
 
 fn only_sets_hash_fields<W>(job: &AtomicCommandGroup<W>) -> bool {
     matches!(&job.steps[..], [step] if step.effect == EffectOnValue::SetsFields)
-}
-
-/// Returns true if the submission changes nothing except the key's expiry time.
-fn only_changes_expiry<W>(job: &AtomicCommandGroup<W>) -> bool {
-    job.steps.iter().all(|step| !step.writes || step.effect == EffectOnValue::ChangesExpiry)
 }
 
 /// Returns true if the submission's first command must be rejected if the key has siblings or is corrupt.

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use quorate_wire::frame::VALUE_BYTES_MAX;
+use quorate_wire::{ContentType, frame::VALUE_BYTES_MAX};
 use serde::{Serialize, de::DeserializeOwned};
 
 const TYPED_VALUE_MAGIC: [u8; 2] = [0xc1, b'R'];
@@ -134,6 +134,8 @@ pub struct KeyState {
     pub value: Option<Value>,
     /// When the key expires, in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
+    /// The media type that another interface has stored. It lasts until the value is overwritten.
+    pub content_type: Option<ContentType>,
     /// True if a command has written to the key.
     pub changed: bool,
 }
@@ -144,7 +146,7 @@ impl KeyState {
         self.changed = true;
         self.value = Some(value).filter(|value| !value.is_empty());
         if self.value.is_none() {
-            self.expires_at_ms = None;
+            self.delete();
         }
     }
 
@@ -162,6 +164,7 @@ impl KeyState {
         let existed = self.value.take().is_some();
         self.changed |= existed;
         self.expires_at_ms = None;
+        self.content_type = None;
         existed
     }
 }

@@ -3,6 +3,7 @@
 use std::{fmt, sync::Arc};
 
 use bytes::Bytes;
+use quorate_wire::Version;
 
 use crate::{
     commands::{CommandEnv, CommandFn, integer_arg, matches_keyword},
@@ -170,9 +171,11 @@ impl KeyCommand {
         }
     }
 
-    /// Returns the command that writes the destination of `COPY`. `stored` is the encoded source value.
+    /// Returns the command that writes the destination of `COPY`.
     #[must_use]
-    pub fn for_copy_destination(stored: Bytes, expires_at_ms: Option<u64>, replaces: bool) -> Self {
+    pub fn for_copy_destination(source: Version, replaces: bool) -> Self {
+        let Version { value, expires_at_ms, content_type, .. } = source;
+        let stored = value.unwrap_or_default();
         // A cost of `ARGUMENT_BYTES_MAX` would mean that the cost is unknown.
         let cost_bytes = Value::decoded_memory_bytes(&stored).min(ARGUMENT_BYTES_MAX - 1);
         Self::from_closure(true, cost_bytes, move |entry, _| {
@@ -184,6 +187,7 @@ impl KeyCommand {
             };
             entry.replace_value_keep_expiry(value);
             entry.expires_at_ms = expires_at_ms;
+            entry.content_type.clone_from(&content_type);
             Reply::from_bool(true)
         })
     }

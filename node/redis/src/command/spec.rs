@@ -46,8 +46,6 @@ pub enum CommandFlag {
     Counter,
     /// The command operates on a hash.
     Hash,
-    /// The command removes a key's expiry, so a bucket with a default TTL rejects it.
-    RemovesTtl,
     /// The command is allowed before the client has authenticated.
     NoAuth,
     /// The command is allowed on a RESP2 connection that has subscriptions.

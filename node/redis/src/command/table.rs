@@ -18,8 +18,8 @@ use super::{
     },
     spec::{
         CommandFlag::{
-            self, Counter, Hash, Immediate, NoAuth, NoData, NoMulti, RemovesTtl, Unordered,
-            WhileSubscribed, Write,
+            self, Counter, Hash, Immediate, NoAuth, NoData, NoMulti, Unordered, WhileSubscribed,
+            Write,
         },
         CommandSpec, CpuCostModel,
         KeyPositions::{self, Counted},
@@ -124,7 +124,7 @@ pub static COMMANDS: &[CommandSpec] = &[
     cross_key_spec("msetnx", KEY_VALUE_PAIRS),
     server_spec("multi", 1, &[Immediate, Unordered], Server::Multi).with_permission_scope(Public),
     server_spec("object", -2, &[], Server::Object),
-    key_spec("persist", 2, &[Write, RemovesTtl], keys::persist).with_effect(|_| ChangesExpiry),
+    key_spec("persist", 2, &[Write], keys::persist).with_effect(|_| ChangesExpiry),
     key_spec("pexpire", -3, &[Write], keys::pexpire).with_effect(|_| ChangesExpiry),
     key_spec("pexpireat", -3, &[Write], keys::pexpireat).with_effect(|_| ChangesExpiry),
     key_spec("pexpiretime", 2, &[], keys::pexpiretime),

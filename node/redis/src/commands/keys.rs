@@ -169,7 +169,8 @@ pub(crate) fn pexpiretime(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv)
     expiry_reply(entry, |at| at)
 }
 
-pub(crate) fn persist(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+pub(crate) fn persist(entry: &mut KeyState, _: Args<'_>, env: &mut CommandEnv) -> CmdResult {
+    env.check_may_persist()?;
     let had_expiry = entry.value.is_some() && entry.expires_at_ms.take().is_some();
     entry.changed |= had_expiry;
     Ok(Reply::from_bool(had_expiry))

@@ -34,6 +34,7 @@ fn string_or_empty(entry: &KeyState) -> Result<Bytes, Reply> {
 fn overwrite_and_clear_ttl(entry: &mut KeyState, value: &Bytes) {
     entry.replace_value_keep_expiry(Value::String(value.clone()));
     entry.expires_at_ms = None;
+    entry.content_type = None;
 }
 
 pub(crate) fn get(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
@@ -150,6 +151,7 @@ pub(crate) fn getex(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) 
     let mut options = args.iter();
     while let Some(option) = options.next() {
         if matches_keyword(option, "persist") && !expiry.has_expiry() {
+            env.check_may_persist()?;
             persists = true;
         } else if persists || !expiry.parse_expiry_option(option, &mut options, "getex", env)? {
             return Err(syntax_error());

@@ -15,7 +15,7 @@ use std::{
 };
 
 use quorate_ring::NodeId;
-use quorate_wire::{Name, Request};
+use quorate_wire::{Condition, Name, Request};
 use tokio::{
     sync::Notify,
     time::{Instant, timeout_at},
@@ -48,7 +48,8 @@ impl KeyAccessKind {
         let (Request::Put(write) | Request::Delete(write)) = request else {
             return Self::Read { conflicts };
         };
-        write.if_version.map_or(Self::BlindWrite, |_| Self::ConditionalWrite)
+        let is_conditional = write.if_version.is_some() || write.condition != Condition::None;
+        if is_conditional { Self::ConditionalWrite } else { Self::BlindWrite }
     }
 }
 

@@ -85,7 +85,6 @@ impl RedisSession {
         argv: &[Bytes],
     ) -> Result<PendingReply, Reply> {
         let database = self.selected_database().await?;
-        database.reject_persist_if_bucket_ttl(command)?;
         match database.kind.plan_command(command, argv)? {
             CommandPlan::Steps(mut steps, joined) if steps.len() == 1 => {
                 let (name, step) = steps.next().expect("there is one step");

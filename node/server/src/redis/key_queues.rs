@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use quorate_redis::{
     CommandEnv,
-    command::{CommandFlag, CommandSpec, KeyCommand},
+    command::KeyCommand,
     command_plan::BucketKind,
     key_queue::{
         AtomicCommandGroup, CommandReplies, KeyQueue, NODE_REQUEST_TIMEOUT_MS, error_reply,
@@ -76,15 +76,6 @@ impl Database {
     /// Returns a database that is pinned to the bucket generation `id`, regardless of later swaps.
     pub(super) fn pinned_to_generation(&self, id: u64) -> Self {
         Self { bucket: generation_name(&self.bucket, id), id, ..*self }
-    }
-
-    /// Rejects a command that removes a key's expiry if the bucket has a default time to live.
-    pub(super) fn reject_persist_if_bucket_ttl(&self, command: &CommandSpec) -> Result<(), Reply> {
-        if self.ttl_ms.is_some() && command.has_flag(CommandFlag::RemovesTtl) {
-            let message = format!("bucket {} has a ttl, so every key expires", self.bucket);
-            return Err(Reply::error(&message));
-        }
-        Ok(())
     }
 }
 

@@ -402,6 +402,7 @@ impl RedisSession {
         let get = Request::Get(GetRequest {
             bucket: database.bucket.clone(),
             key,
+            sort: Some(Bytes::new()),
             timeout_ms: NODE_REQUEST_TIMEOUT_MS,
             ..GetRequest::default()
         });
@@ -445,9 +446,8 @@ impl RedisSession {
             [version] => version,
             more => return Err(key_siblings_error(more.len())),
         };
-        let stored = version.value.clone().unwrap_or_default();
-        let _lease = self.charge_response_memory(stored.len());
-        let step = KeyCommand::for_copy_destination(stored, version.expires_at_ms, replaces);
+        let _lease = self.charge_response_memory(version.value.as_ref().map_or(0, Bytes::len));
+        let step = KeyCommand::for_copy_destination(version.clone(), replaces);
         let destination = Name::from_key(args[1].clone());
         Ok(await_single_reply(self.frontend.key_queues.submit_key_commands(
             &self.caller,

@@ -13,7 +13,6 @@ use quorate_wire::Name;
 use super::{
     authorization::required_database_role,
     dispatch::TransactionContext,
-    key_queues::Database,
     reply_queue::{PendingReply, await_replies},
     session::RedisSession,
     transaction::{
@@ -108,7 +107,7 @@ impl RedisSession {
         let database = self.selected_database().await?;
         database.kind.check_plain_value_bucket("multi")?;
         check_key_length(&key)?;
-        let steps = self.to_key_commands(&database, &queued).await;
+        let steps = self.to_key_commands(&queued).await;
         let receiver = self.frontend.key_queues.submit_key_commands(
             &self.caller,
             &database,
@@ -182,7 +181,7 @@ impl RedisSession {
         self.check_batch_may_continue(bytes_left, lease).await?;
         check_key_length(&key)?;
         let database = self.selected_database().await?;
-        let steps = self.to_key_commands(&database, group).await;
+        let steps = self.to_key_commands(group).await;
         let receiver = self.frontend.key_queues.submit_key_commands(
             &self.caller,
             &database,
@@ -227,14 +226,10 @@ impl RedisSession {
     }
 
     /// Converts the commands that have a key to steps. An invalid one becomes a step that returns its error.
-    async fn to_key_commands(
-        &self,
-        database: &Database,
-        queued: &[QueuedCommand],
-    ) -> Vec<KeyCommand> {
+    async fn to_key_commands(&self, queued: &[QueuedCommand]) -> Vec<KeyCommand> {
         let mut steps = Vec::with_capacity(queued.len());
         for QueuedCommand { command, argv, .. } in queued.iter().filter(|one| one.key.is_some()) {
-            let step = self.to_key_command(database, command, &argv[1..]).await;
+            let step = self.to_key_command(command, &argv[1..]).await;
             let failing =
                 |error: Reply| KeyCommand::from_closure(false, 0, move |_, _| error.clone());
             steps.push(step.unwrap_or_else(failing));
@@ -244,11 +239,9 @@ impl RedisSession {
 
     async fn to_key_command(
         &self,
-        database: &Database,
         command: &CommandSpec,
         args: &[Bytes],
     ) -> Result<KeyCommand, Reply> {
-        database.reject_persist_if_bucket_ttl(command)?;
         if let CommandHandler::Pop(pop) = command.handler {
             BlockingPop::parse_args(args).map(|_| pop.non_blocking_pop(args[0].clone()))
         } else if let CommandHandler::Script(source) = command.handler {
