@@ -5,7 +5,7 @@ import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { setTimeout } from "node:timers/promises";
-import { Client, documentOf, QuorateError } from "../../client/js/dist/index.js";
+import { BatchError, Client, ConflictError, documentOf, QuorateError } from "../../client/js/dist/index.js";
 
 const TIMEOUT_MS = 180_000;
 let db, pendingCall, lock, feed;
@@ -60,7 +60,23 @@ async function call(verb, args) {
     case "find":
       return db.find(bucket, key, last === undefined ? options : { eq: last, ...options }).toArray();
     case "increment":
-      return db.increment(bucket, key, 1, options);
+      return db.increment(bucket, key, last ?? 1, options);
+    case "counter":
+      return { sum: String(await db.counter(bucket, key, options)) };
+    case "put": {
+      const count = /^v\*(\d+)$/.exec(last)?.[1];
+      return db.put(bucket, key, count ? "v".repeat(count) : last, options);
+    }
+    case "tally":
+      for (let round = 0; round < last; round++) await db.edit(bucket, key, (it) => (it.n = (it.n ?? 0) + 1));
+      return;
+    case "claim":
+      for (let number = 0; number < last; number++) {
+        await db.put(bucket, key + number, "v", { ifAbsent: true }).catch((error) => {
+          if (!(error instanceof ConflictError)) throw error;
+        });
+      }
+      return;
     case "renew":
       return db.renew(bucket, key, millis(last), options);
     case "update":
@@ -78,6 +94,7 @@ async function call(verb, args) {
 }
 
 function toJson(result = {}) {
+  if (result instanceof BatchError) return { error: "batch", ...toJson(result.results) };
   if (result instanceof QuorateError) {
     const { code, applied, opId = null, causeCode = null, message } = result;
     return { error: code, maybe_applied: applied === "maybe", op_id: opId, cause: causeCode, message };
@@ -85,14 +102,17 @@ function toJson(result = {}) {
   if (result instanceof Error) return { error: result.stack };
   if (Array.isArray(result)) return { entries: result.map(toJson) };
   if (typeof result === "bigint") return { number: Number(result) };
-  const { values, context, token, conflicts } = result;
+  const { values, context, token, conflicts, sum } = result;
   const document = String(values).startsWith("{") ? documentOf(result) : null;
-  return { values: values?.map(String).sort(), context, token, document, conflicts };
+  const texts = values?.map(String);
+  return { values: texts?.toSorted(), in_order: texts, context, token, document, conflicts, sum };
 }
+
+const exact = (_, value, { source }) => (/^-?\d{16,}$/.test(source) ? BigInt(source) : value);
 
 for await (const line of createInterface(process.stdin)) {
   const timedOut = setTimeout(TIMEOUT_MS, new Error("the call does not end"));
-  const output = await Promise.race([call(...JSON.parse(line)), timedOut]).then(toJson, toJson);
+  const output = await Promise.race([call(...JSON.parse(line, exact)), timedOut]).then(toJson, toJson);
   console.log(JSON.stringify(output, (_, value) => (typeof value === "bigint" ? Number(value) : value)));
 }
 process.exit();

@@ -6,11 +6,13 @@ Each line of input is a call, and each line of output is its result, both as JSO
 import asyncio
 import json
 import os
+import re
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import quorate_client
-from quorate_client import Entry, Got, QuorateError, Written
+from quorate_client import BatchError, Conflict, Entry, Got, QuorateError, Written
 
 IS_ASYNC = sys.argv[1] == "AsyncClient"
 TIMEOUT_SECONDS = 180
@@ -36,7 +38,7 @@ class Driver:
     async def call(self, verb, words, options, entries):
         # Python's `if_match` takes the result of the read, not its context.
         if "if_match" in options:
-            options["if_match"] = self.got
+            options["if_match"] = Got("", "", [], options["if_match"], None)
         match verb:
             case "connect":
                 token = Path(sys.argv[2]).read_text()
@@ -68,6 +70,17 @@ class Driver:
                 )
             case "edit":
                 return await invoke(self.db.edit, *words[:2], lambda it: it.update([words[2:]]), **options)
+            case "tally":
+                for _ in range(words[2]):
+                    await invoke(self.db.edit, *words[:2], lambda it: it.update(n=it.get("n", 0) + 1))
+            case "claim":
+                for number in range(words[2]):
+                    with suppress(Conflict):
+                        await invoke(self.db.put, words[0], f"{words[1]}{number}", "v", if_absent=True)
+            case "counter":
+                return {"sum": str(await invoke(self.db.counter, *words, **options))}
+            case "put" if repeated := re.fullmatch(r"v\*(\d+)", str(words[2])):
+                return await invoke(self.db.put, *words[:2], "v" * int(repeated[1]), **options)
             case "get_many" | "put_many" | "patch_many" | "delete_many":
                 entries = [Entry(*entry["words"], **entry["options"]) for entry in entries]
                 return await invoke(getattr(self.db, verb), *words, entries, **options)
@@ -78,9 +91,9 @@ class Driver:
     def to_json(self, result):
         match result:
             case Got():
-                self.got = result
                 return {
                     "values": sorted(value.decode() for value in result.values),
+                    "in_order": [value.decode() for value in result.values],
                     "context": result.context,
                     "document": result.document if b"".join(result.values).startswith(b"{") else None,
                     "conflicts": result.conflicts,
@@ -91,6 +104,8 @@ class Driver:
                 return {"number": result}
             case list():
                 return {"entries": [self.to_json(entry) for entry in result]}
+            case BatchError():
+                return {"error": "batch", **self.to_json(result.results)}
             case QuorateError():
                 return {
                     "error": result.code,
