@@ -99,8 +99,8 @@ export function replace(target: BucketKey, value: unknown, options: T.PutOptions
 export function edit(target: BucketKey, text: string, options: T.EditOptions, seen: T.Got): Call {
   const { context, siblings, version } = seen;
   if (siblings.length === 0 && text === "{}") {
-    // The document stays missing. This delete removes nothing, and checks that it still is.
-    const call = write("delete", target, { ...options, ttl: undefined, ifMatch: context });
+    // Unlike a put, a patch that only removes a field creates no document.
+    const call = patch(target, { "": null }, { ...options, context });
     return { ...call, unrepeatable: true };
   }
   const typed = { ...options, contentType: siblings[0] ? siblings[0].contentType : "application/json" };

@@ -122,6 +122,23 @@ describe("healthy cluster", { timeout: 900_000 }, () => {
     assert.deepEqual([texts(after), after.conflicts], [[`{"a":2,"also":2,${rest}}`], {}]);
   });
 
+  it("delete leaves no fragment of an edit after its read", async () => {
+    await db.put("documents", "fragment", { a: 1, b: 1 });
+    const racing = cluster.client(cluster.urls.slice(0, 1), {
+      fetch: async (url, init) => {
+        const response = await fetch(url, init);
+        if (init.method === "GET" && url.includes("/kv/")) {
+          await db.edit("documents", "fragment", (document) => (document.a = 2));
+          // A late delete keeps newer fields, and the client's estimate of the time may lag.
+          await sleep(1_000);
+        }
+        return response;
+      },
+    });
+    await racing.delete("documents", "fragment");
+    assert.deepEqual(texts(await db.get("documents", "fragment")), []);
+  });
+
   it("empty edit leaves a document missing", async () => {
     for (const bucket of ["documents", "strong"]) {
       await db.edit(bucket, "no edit", () => {}, { ttl: 60_000 });

@@ -14,7 +14,7 @@ import pytest
 from harness import WAIT_MAX, DevCluster, wait_until
 from quorate_client import Client, Unavailable, UnknownOutcome
 
-PAGE = Path(__file__).parents[3] / "node/docs/concepts/availability.md"
+PAGE = Path(__file__).parents[3] / "node/docs/guarantees.md"
 VALUE = '{"field":"x"}'
 # The timeout of requests that must fail. It exceeds the second for which a read waits before using fallbacks.
 FAILURE_TIMEOUT = 3
@@ -86,7 +86,8 @@ Keys = dict[str, dict[frozenset[int], str]]
 
 
 def documented_table() -> dict[str, dict[str, str]]:
-    lines = [line for line in PAGE.read_text().splitlines() if line.startswith("| ")]
+    section = PAGE.read_text().split("\n## What works during a failure\n")[1].split("\n## ")[0]
+    lines = [line for line in section.splitlines() if line.startswith("| ")]
     header, *rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
     return {row[0]: dict(zip(header[1:], row[1:], strict=True)) for row in rows}
 

@@ -1,13 +1,15 @@
 """Documents as Python values. The conformance suite covers the behaviour common to all libraries."""
 
 import math
+import time
 from copy import deepcopy
 from decimal import Decimal
 from typing import Any
 
 import pytest
 
-from quorate_client import Client, Entry, InvalidArgument
+from harness import wait_until
+from quorate_client import Client, Entry, InvalidArgument, _keys
 
 PI = "3.14159265358979323846264338"
 
@@ -60,6 +62,28 @@ def test_empty_edit_leaves_document_missing(db: Client, key: str, bucket: str) -
     db.delete(bucket, key)
     db.edit(bucket, key, lambda it: it.pop("a", None))
     assert not db.get(bucket, key)
+    db.put(bucket, key, {"a": 1}, ttl=0.001)
+    wait_until(lambda: not db.get(bucket, key))
+    db.edit(bucket, key, lambda _: None)
+    db.edit(bucket, key, lambda it: it.update(b=1))
+    got = db.get(bucket, key)
+    assert (got.document, got.siblings[0].expires_at) == ({"b": 1}, None)
+
+
+def test_delete_leaves_no_fragment_of_edit_after_its_read(
+    db: Client, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limit_delete = _keys.limit_delete
+
+    def edit_first(*args: Any) -> Any:
+        db.edit("documents", key, lambda it: it.update(a=2))
+        time.sleep(1)  # A late delete keeps newer fields, and the client's estimate of the time may lag.
+        return limit_delete(*args)
+
+    db.put("documents", key, {"a": 1, "b": 1})
+    monkeypatch.setattr(_keys, "limit_delete", edit_first)
+    db.delete("documents", key)
+    assert not db.get("documents", key)
 
 
 def test_large_document_edit_retries_after_concurrent_field_change(db: Client, key: str) -> None:

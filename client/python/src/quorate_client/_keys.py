@@ -303,7 +303,8 @@ def edit(
         if inspect.isawaitable(result) or (is_other and edited == encode(decode_verbatim(stored), stored)):
             raise invalid("`change` must alter the document in place, and not be async")
         if not got and not document:
-            request = write_request("DELETE", bucket, key, if_match=got, **options)
+            # Unlike a put, a patch that only removes a field creates no document.
+            request = patch_request(bucket, key, {"": None}, context=got.context, **options)
         elif got.version is not None:
             request = _rewrite(got, bucket, key, edited, ttl, None if got else _JSON, if_match=got, **options)
         else:
