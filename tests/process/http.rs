@@ -4,12 +4,14 @@ mod buckets;
 mod collections;
 mod content_type_and_ttl;
 mod deletes;
+mod events;
 mod feed;
 mod routing;
 mod stale_etags_and_cursors;
 pub(crate) mod tls;
 #[cfg(feature = "otlp")]
 mod traces;
+mod unused_headers;
 mod unused_parameters;
 
 use quorate_harness::{
@@ -180,7 +182,8 @@ fn bearer_token_role_limits_allowed_requests() {
     for rejected in [read.put("/kv/tokens/k", b"w", &[]), read.delete("/kv/tokens/k", &[])] {
         assert_eq!((rejected.status, rejected.code()), (403, "denied".to_owned()));
     }
-    let expired = with(&["--role", "admin", "--name", "late", "--expires", "0s"]);
+    let expired = with(&["--role", "admin", "--name", "late", "--expires", "1ms"]);
+    wait_until("the token has expired", || expired.get("/v1/ring", &[]).status == 401);
     let web = HttpClient::new(&dev, 2);
     let forged = web.token.replace("quorate1.A", "quorate1.B");
     for outsider in [
@@ -378,16 +381,18 @@ fn batch_returns_status_per_operation() {
     assert_eq!(results[2]["error"]["code"], "unknown_bucket");
     let context = results[0]["context"].clone();
     let results = ask(json!([
-        { "op": "get", "bucket": "default", "key": "a" },
-        { "op": "get", "bucket": "default", "key_base64": "//8=" },
         // Repeating an operation changes nothing.
         { "op": "put", "bucket": "default", "key": "a", "value": "1", "op_id": "07".repeat(16) },
-        { "op": "put", "bucket": "default", "key": "a", "value": "2", "if_absent": true },
+        { "op": "put", "bucket": "default", "key_base64": "//8=", "value": "2", "if_absent": true },
+        { "op": "put", "bucket": "default", "key": "absent", "value": "2", "if_exists": true },
     ]));
-    assert_eq!(results[3]["status"], 412);
+    assert_eq!([0, 1, 2].map(|at| &results[at]["status"]), [200, 412, 412]);
+    let results = ask(json!([
+        { "op": "get", "bucket": "default", "key": "a" },
+        { "op": "get", "bucket": "default", "key_base64": "//8=" },
+    ]));
     assert_eq!(results[0]["siblings"][0]["value"], "1");
     assert_eq!(results[1]["siblings"][0]["value_base64"], "AP8=");
-    assert_eq!(results[2]["status"], 200);
     let results = ask(json!([
         { "op": "delete", "bucket": "default", "key": "a", "context": context },
     ]));

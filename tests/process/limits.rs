@@ -13,16 +13,19 @@ fn oversized_batch_response_omits_values_but_reports_status() {
     let dev = DevCluster::shared_with_bucket("full-batch");
     let web = HttpClient::new(&dev, 1);
     // JSON escapes each of these bytes as six.
-    let large = web.put("/kv/full-batch/k?w=3&timeout=60s", &vec![1; 1_000_000], &[]);
-    assert_eq!(large.status, 200);
-    let put = json!({ "op": "put", "bucket": "full-batch", "key": "k", "value": "v" });
-    let batch = json!({ "timeout": "60s", "operations": vec![put; 4] }).to_string();
+    let puts = ["a", "b", "c", "d"].map(|key| {
+        let large =
+            web.put(&format!("/kv/full-batch/{key}?w=3&timeout=60s"), &vec![1; 1_000_000], &[]);
+        assert_eq!(large.status, 200);
+        json!({ "op": "put", "bucket": "full-batch", "key": key, "value": "v" })
+    });
+    let batch = json!({ "timeout": "60s", "operations": puts }).to_string();
     let response = web.post("/kv/_batch", batch.as_bytes());
     assert!(response.body.len() < 16 << 20);
     let results = &response.json()["results"];
     assert!((0..4).all(|at| results[at]["status"] == 200));
     assert_eq!(results[3]["values_omitted"], true);
-    assert_eq!(results[3]["context"], "");
+    assert_eq!(results[3].get("merge_context"), None);
 }
 
 #[test]

@@ -103,7 +103,7 @@ fn router(web: Arc<HttpFrontend>, rendering: SharedRendering) -> Router {
         .route_layer(middleware::map_request(reject_unused_input::reject_params))
         .route("/health/ready", get(health_ready))
         .route_layer(middleware::from_fn_with_state(web.clone(), check_monitoring_host))
-        .route_layer(middleware::map_request(reject_unused_input::reject_get_or_delete_body));
+        .route_layer(middleware::map_request(reject_unused_input::reject_headers_and_body));
     dashboard::routes(Router::new())
         .route("/v1/status", get(cluster::get_cluster_status))
         .route("/v1/nodes", get(cluster::get_node_addresses))
@@ -138,7 +138,7 @@ fn router(web: Arc<HttpFrontend>, rendering: SharedRendering) -> Router {
         .route("/feed/{*path}", get(change_feed::handle_feed_request))
         .route("/v1/slow", get(cluster::get_slow_requests))
         .route("/v1/explain/{*path}", get(cluster::explain_key_replicas))
-        .route_layer(middleware::map_request(reject_unused_input::reject_get_or_delete_body))
+        .route_layer(middleware::map_request(reject_unused_input::reject_headers_and_body))
         .fallback(not_found)
         .layer(DefaultBodyLimit::disable())
         .layer(middleware::from_fn_with_state(web.clone(), check_request_middleware))
@@ -161,7 +161,7 @@ async fn handle_kv_with_middleware(
     // Boxed, or the future of each middleware would reserve space for several copies of it.
     let respond = |request| {
         Box::pin(async {
-            match reject_unused_input::reject_get_or_delete_body(request).await {
+            match reject_unused_input::reject_headers_and_body(request).await {
                 Ok(request) => handle_kv(State(web.clone()), request).await.into_response(),
                 Err(rejection) => rejection.into_response(),
             }

@@ -118,7 +118,7 @@ test("token prompt explains why a token is rejected", async ({ dev, page, ui }) 
   await expect(page.locator("#ask-token")).toBeVisible();
   await expect(page.locator("#token-why")).toBeEmpty();
   await expect(page.locator("#main")).toBeHidden();
-  await ui.submit(await dev.createToken("--role read --expires 0s"));
+  await ui.submit(await dev.createToken("--role read --expires 1ms"));
   await ui.shows("#token-why", "expired");
   await ui.submit("quorate1.nonsense");
   await ui.shows("#token-why", "not valid for this cluster");

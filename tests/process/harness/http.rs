@@ -146,8 +146,13 @@ impl HttpClient {
 
     /// Opens the stream of server-sent events, which begins by replaying earlier events.
     pub fn events(&self) -> EventStream {
+        self.events_after("")
+    }
+
+    /// Opens the stream of server-sent events, and resumes after the event with this id.
+    pub fn events_after(&self, id: &str) -> EventStream {
         let mut stream = self.connect();
-        let head_bytes = self.request_head("GET", "/events", &[], None);
+        let head_bytes = self.request_head("GET", "/events", &[("Last-Event-ID", id)], None);
         stream.write_all(head_bytes.as_bytes()).unwrap();
         let mut reader = BufReader::new(stream);
         let response = read_head(&mut reader);
@@ -177,14 +182,21 @@ impl EventStream {
     /// Waits for the first event that matches.
     pub fn wait_for(&mut self, is_match: impl Fn(&Value) -> bool) -> Value {
         loop {
+            let event: Value = serde_json::from_str(&self.next_field("data")).unwrap();
+            if is_match(&event) {
+                return event;
+            }
+        }
+    }
+
+    /// Returns the value of the next field with this name.
+    pub fn next_field(&mut self, name: &str) -> String {
+        loop {
             let mut line = String::new();
             assert_ne!(self.0.read_line(&mut line).unwrap(), 0, "the stream ended");
-            // Lines without `data:` are the framing of HTTP chunks.
-            if let Some(data) = line.strip_prefix("data: ") {
-                let event: Value = serde_json::from_str(data).unwrap();
-                if is_match(&event) {
-                    return event;
-                }
+            // Other lines are other fields, or the framing of HTTP chunks.
+            if let Some(value) = line.strip_prefix(&format!("{name}: ")) {
+                return value.trim_end().to_owned();
             }
         }
     }

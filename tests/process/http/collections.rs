@@ -1,6 +1,6 @@
 //! Collections, counters and indexes over HTTP.
 
-use quorate_harness::{DevCluster, http::HttpClient, words};
+use quorate_harness::{DevCluster, cli_output::json_lines, http::HttpClient, words};
 use serde_json::{Value, json};
 
 #[test]
@@ -43,7 +43,7 @@ fn items_can_be_written_paged_and_found_by_index() {
     assert_eq!(web.put("/kv/unsorted/k?sort=a", b"v", &[]).status, 400);
 }
 
-/// Runs the worker from "A queue" in `model-data.md`. Jobs arrive in descending order of their sort keys.
+/// Runs the worker from "A queue" in `data-types.md`. Jobs arrive in descending order of their sort keys.
 #[test]
 fn queue_worker_gets_all_jobs_regardless_of_arrival_order() {
     let dev = DevCluster::shared();
@@ -107,4 +107,45 @@ fn set_remove_without_read_quorum_suggests_lower_r() {
     assert_eq!(run("get sets k --sort m --r 1").exit, 0);
     assert_eq!(run("remove sets k m --w 1 --context last").exit, 0);
     assert_eq!(web.get("/kv/sets/k?sort=m&r=1", &[]).status, 404);
+}
+
+#[test]
+fn item_needs_its_sort_key_and_empty_one_is_listed() {
+    let dev = DevCluster::shared();
+    dev.ok(&words("bucket create unnamed --sorted --feed 1h"));
+    dev.ok(&words("index create unnamed by-name /name"));
+    dev.ok(&words("index wait unnamed by-name"));
+    let web = HttpClient::new(&dev, 1);
+    assert_eq!(web.put("/kv/unnamed/k?sort=&w=3", br#"{"name":"a"}"#, &[]).status, 200);
+    for method in ["GET", "PUT", "DELETE"] {
+        assert_eq!(web.request(method, "/kv/unnamed/k", &[], b"").status, 400, "{method}");
+    }
+    assert_eq!(web.get("/v1/explain/unnamed/k", &[]).status, 400);
+    let mut get = json!({ "op": "get", "bucket": "unnamed", "key": "k" });
+    assert_eq!(web.send_in_batch(&get)["status"], 400);
+    get["sort"] = json!("");
+    assert_eq!(web.send_in_batch(&get)["status"], 200);
+    for line in
+        ["get unnamed k --wait 1s", "put unnamed k v", "delete unnamed k", "explain unnamed k"]
+    {
+        dev.fails(2, "invalid_argument", &words(line));
+    }
+    let import = dev.run_with_stdin(&words("import unnamed - --format tsv"), b"k\tv\n");
+    assert_eq!(import.status.code(), Some(2));
+
+    for path in ["/kv/unnamed", "/items/unnamed/k", "/index/unnamed/by-name"] {
+        assert_eq!(web.get(path, &[]).json()["items"][0]["sort"], "", "{path}");
+    }
+    assert_eq!(web.get("/feed/unnamed", &[]).json()["changes"][0]["sort"], "");
+    for line in
+        ["keys unnamed", "find unnamed by-name", "export unnamed", "feed unnamed --until-current"]
+    {
+        assert_eq!(json_lines(&dev, line)[0]["sort"], "", "{line}");
+    }
+    // A line that ends with a space has an empty last argument.
+    dev.ok(&words("delete unnamed k --sort "));
+    // Older exports omit an empty sort key.
+    let old_export = br#"{"key":"k","siblings":[{"value":"old"}]}"#;
+    assert!(dev.run_with_stdin(&words("import unnamed -"), old_export).status.success());
+    assert_eq!(dev.ok(&words("get unnamed k --sort ")).values(), ["old"]);
 }

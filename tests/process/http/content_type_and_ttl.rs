@@ -101,7 +101,8 @@ fn renew_changes_ttl_without_resending_value() {
         // A renewal creates a new version, and so invalidates the entity tag, only in a strong bucket.
         let status = if path.contains("exact") { 412 } else { 200 };
         assert_eq!(renew("9h", &[matching]).status, status);
-        assert_eq!(renew("0", &[]).status, 200);
+        assert!(renew("0", &[]).json()["error"]["message"].to_string().contains("`never`"));
+        assert_eq!(renew("never", &[]).status, 200);
         assert_eq!(expiry(), None);
         assert_eq!(renew("5h", &[matching, id]).status, 200);
         assert_eq!(expiry(), None, "a repeated renewal is applied once");
@@ -147,15 +148,27 @@ fn cli_and_batch_renew_keep_content_type() {
     let renew = words("renew pages page --ttl 5h");
     wait_until("the value is renewed", || dev.run(&renew).exit == 0);
     assert!(first.is_some() && first < expiry());
-    assert_eq!(dev.run(&words("renew pages missing --ttl 0s")).exit, 3);
+    assert_eq!(dev.run(&words("renew pages missing --ttl never")).exit, 3);
     assert_eq!(dev.run(&words("renew pages page")).exit, 2, "it has no ttl");
+    let endless = json!({ "ttl_ms": u64::MAX }).to_string();
+    assert_eq!(web.put("/v1/buckets/pages", endless.as_bytes(), &[]).status, 400);
+    for line in [
+        "renew pages page --ttl",
+        "bucket set pages --ttl",
+        "tls token --ca . --role read --expires",
+    ] {
+        for (ttl, advice) in [("0", "`never`"), ("30M", "lower case")] {
+            let rejected = dev.fails(2, "invalid_argument", &words(&format!("{line} {ttl}")));
+            assert!(rejected.json.to_string().contains(advice), "{rejected:?}");
+        }
+    }
 
     let batch =
-        br#"{"operations": [{"op": "renew", "bucket": "pages", "key": "page", "ttl": "0s"}]}"#;
+        br#"{"operations": [{"op": "renew", "bucket": "pages", "key": "page", "ttl": "never"}]}"#;
     assert_eq!(web.post("/kv/_batch", batch).status, 200);
     assert_eq!(expiry(), None);
 
-    dev.ok(&words("renew pages page --ttl 0s"));
+    dev.ok(&words("renew pages page --ttl never"));
     dev.ok(&words("put pages page closed --context last"));
     assert_eq!(dev.ok(&words("get pages page")).values(), ["closed"]);
 }

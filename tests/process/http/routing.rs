@@ -16,7 +16,7 @@ fn key_parameter_works_and_empty_or_repeated_ones_are_rejected() {
     let items = |range: &str| web.get(&format!("/items/b?key=../a+%2B%ff{range}"), &[]).json();
     assert_eq!(items("")["items"][0]["sort"], "s");
     assert_eq!(items("&eq=&prefix=&to=")["items"], json!([]));
-    assert_eq!(web.get("/v1/explain/b?key=..", &[]).json()["key"], "..");
+    assert_eq!(web.get("/v1/explain/b?key=..&sort=s", &[]).json()["key"], "..");
     for path in [
         "/kv/b?key=",
         "/kv/b?key",

@@ -63,7 +63,7 @@ fn etags_and_cursors_are_invalid_in_recreated_bucket_or_cluster() {
     dev.ok(&words("bucket drop flags --yes"));
     let second = fill(&dev);
     assert_invalidated(&dev, &first);
-    let follow = words("feed flags --cursor-file cursor --until-current");
+    let follow = words("feed flags --cursor-file cursor --until-current -- cat");
     assert!(dev.output(&follow).status.success());
 
     dev.ok(&words("dev stop"));

@@ -53,8 +53,12 @@ fn check_single_requests(web: &HttpClient) {
         assert_rejected(&web.request(method, path, &[], body.as_bytes()).json(), name, path);
     }
     let chunked = |method, chunks| {
-        let head =
-            web.request_head(method, "/kv/bucket/key", &[("Transfer-Encoding", "chunked")], None);
+        let head = web.request_head(
+            method,
+            "/kv/bucket/key?sort=",
+            &[("Transfer-Encoding", "chunked")],
+            None,
+        );
         web.send_raw(format!("{head}{chunks}0\r\n\r\n").as_bytes())
     };
     assert_rejected(&chunked("DELETE", "1\r\na\r\n").json(), "body", "chunked");
@@ -67,12 +71,13 @@ fn check_batches(web: &HttpClient) {
     let fields = json!({
         "value": "1", "value_base64": "MQ==", "content_type": "a/b", "by": 1, "blind": true, "ttl": "1h",
         "r": 1, "pr": 1, "w": 1, "pw": 1, "sloppy": false, "context": "AA", "if_match": "AA",
-        "if_version": 1, "if_absent": true, "op_id": "07", "retry": true,
+        "if_version": 1, "if_absent": true, "op_id": "07", "retry": true, "if_exists": true,
+        "resolve": true,
     });
     for (op, names) in [
         ("get", "value value_base64 content_type by blind ttl w pw sloppy"),
-        ("get", "context if_match if_version if_absent op_id retry"),
-        ("put", "by blind r pr"),
+        ("get", "context if_match if_version if_absent if_exists resolve op_id retry"),
+        ("put", "by blind resolve r pr"),
         ("delete", "value value_base64 content_type by ttl r pr"),
         ("increment", "value value_base64 content_type blind r pr"),
         ("append", "content_type by blind r pr"),
@@ -88,6 +93,18 @@ fn check_batches(web: &HttpClient) {
     let delete = json!({ "op": "delete", "bucket": "bucket", "key": "key" });
     let batch = json!({ "operations": [delete, { "amount": 1 }] }).to_string();
     assert_rejected(&web.post("/kv/_batch", batch.as_bytes()).json(), "amount", "batch");
+    // Each second operation names the same item as the first.
+    let delete = r#"{"op":"delete","bucket":"bucket","key":"key","sort":""}"#;
+    for (other, problem) in [
+        (r#""op":"put","value":"v","key_base64":"a2V5","sort_base64":"""#, "same key"),
+        (r#""op":"get","key":"key","sort":"""#, "same key"),
+        (r#""op":"get","key":"a","key":"key""#, "duplicate field"),
+        (r#""op":"increment","key":"a","by":9223372036854775808"#, "expected i64"),
+    ] {
+        let batch = format!(r#"{{"operations":[{delete},{{"bucket":"bucket",{other}}}]}}"#);
+        let response = web.post("/kv/_batch", batch.as_bytes());
+        assert!(response.json()["error"]["message"].to_string().contains(problem), "{response:?}");
+    }
 }
 
 #[test]
@@ -96,9 +113,9 @@ fn unknown_and_unused_parameters_are_rejected_by_name() {
     let web = HttpClient::new(&dev, 1);
     dev.retry(&words("bucket create bucket --mode strong --sorted"));
     dev.retry(&words("index create bucket index /name"));
-    dev.retry(&words("put bucket key 1"));
+    dev.retry(&words("put bucket key 1 --sort "));
     let state = || {
-        let key = web.get("/kv/bucket/key", &[("Accept", "application/json")]).json();
+        let key = web.get("/kv/bucket/key?sort=", &[("Accept", "application/json")]).json();
         (key["version"].clone(), web.get("/v1/buckets/bucket", &[]).json())
     };
     let before = state();

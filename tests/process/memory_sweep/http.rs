@@ -68,10 +68,18 @@ impl Routes {
 
     fn request(&self, method: &str, target: &str, headers: &str, body: &str) -> Bytes {
         let (method, token, length) = (method.to_uppercase(), &self.token, body.len());
-        // The other methods ignore this content type, or store it.
+        let kind = if method == "PATCH" { "merge-patch+json" } else { "json" };
+        // The sorted buckets need a sort key.
+        let names_item =
+            ["/kv/items/", "/kv/flood/", "/v1/explain/"].iter().any(|it| target.starts_with(it));
+        let sort = match (names_item && !target.contains("sort="), target.contains('?')) {
+            (false, _) => "",
+            (true, false) => "?sort=",
+            (true, true) => "&sort=",
+        };
         format!(
-            "{method} {target} HTTP/1.1\r\n{headers}Host: localhost\r\nAuthorization: Bearer {token}\r\n\
-             Content-Type: application/merge-patch+json\r\nConnection: close\r\n\
+            "{method} {target}{sort} HTTP/1.1\r\n{headers}Host: localhost\r\nAuthorization: Bearer {token}\r\n\
+             Content-Type: application/{kind}\r\nConnection: close\r\n\
              Content-Length: {length}\r\n\r\n{body}"
         )
         .into()
@@ -262,7 +270,8 @@ fn hostile_bodies(schema: &Value) -> Vec<(String, String)> {
 /// Returns valid values for the fields that an object needs, other than `except`.
 fn required_fields(schema: &Value, except: &str) -> Vec<String> {
     let required = schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let names = required.chain(schema["properties"].get("key").map(|_| "key"));
+    let names = required
+        .chain(["key", "sort"].into_iter().filter(|name| schema["properties"].get(name).is_some()));
     let field = |name| format!(r#""{name}":{}"#, valid_json(&schema["properties"][name], name));
     names.filter(|name| *name != except).map(field).collect()
 }
@@ -271,6 +280,7 @@ fn valid_json(schema: &Value, name: &str) -> String {
     match (name, schema["type"].as_str()) {
         ("bucket", _) => r#""items""#.to_owned(),
         ("key", _) => r#""large""#.to_owned(),
+        ("sort", _) => r#""""#.to_owned(),
         (_, Some("object")) => format!("{{{}}}", required_fields(schema, "").join(",")),
         (_, Some("array")) => "[]".to_owned(),
         _ => schema["enum"].get(0).map_or_else(|| r#""/a""#.to_owned(), Value::to_string),

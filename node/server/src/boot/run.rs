@@ -307,7 +307,8 @@ impl Server<'_> {
         let (public_tls, tls) = watch::channel(files::FrontendTls::read(config)?);
         let http = client_address(&sockets.http)?;
         let redis = sockets.redis.as_ref().map(client_address).transpose()?;
-        let shared = NodeWideState::new(self.clock, tls, http, redis);
+        let shared =
+            NodeWideState::new(self.clock, tls, http, redis, u64::from_le_bytes(random::random()?));
         let mut components = Vec::new();
         let udp = [sockets.quic].into_iter().chain(further_sockets);
         for ((shard, runtime), socket) in booted.into_iter().zip(udp) {

@@ -58,9 +58,10 @@ impl NodeWideState {
         tls: watch::Receiver<FrontendTls>,
         http: ClientFacingAddress,
         redis: Option<ClientFacingAddress>,
+        run_id: u64,
     ) -> Self {
-        let (ended, failed) = Default::default();
-        let (tasks, service_changed, recent_events) = Default::default();
+        let (ended, failed, tasks, service_changed) = Default::default();
+        let recent_events = Arc::new(RecentEvents::new(run_id));
         Self { clock, tls, http, redis, tasks, ended, failed, service_changed, recent_events }
     }
 

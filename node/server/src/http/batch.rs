@@ -1,11 +1,11 @@
 //! Executes many operations in one request: `POST /kv/_batch`.
 //!
-//! The operations are independent and have no order: some may succeed while others fail. Each one
-//! has its own result, with the status and the JSON of the corresponding single request. The number
-//! of operations in progress is bounded, and so are the bytes of the encoded response. Those that start
-//! together share messages and syncs.
+//! The operations are independent and have no order, so a key that is written may occur only once. Some may
+//! succeed while others fail. Each one has its own result, with the status and the JSON of the corresponding
+//! single request. The number of operations in progress is bounded, and so are the bytes of the encoded
+//! response. Those that start together share messages and syncs.
 
-use std::{borrow::Cow, io, ops::Not};
+use std::{borrow::Cow, collections::HashMap, io, ops::Not};
 
 use axum::{
     extract::{Request, State},
@@ -16,7 +16,10 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesOrdered};
 use quorate_runtime::{cluster::buckets::Bucket, message::Principal};
-use quorate_wire::{CappedList, ErrorBody, ErrorCode, GetRequest, Limit, Name, error::shorten};
+use quorate_wire::{
+    CappedList, ErrorBody, ErrorCode, GetRequest, Limit, Name, bulk_load::split_generation_name,
+    error::shorten,
+};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{
     Deserialize, Serialize,
@@ -102,6 +105,7 @@ impl JsonSchema for BatchVerb {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[expect(clippy::struct_excessive_bools, reason = "the options are independent")]
 struct BatchOperation {
     op: BatchVerb,
     bucket: String,
@@ -135,6 +139,7 @@ struct BatchOperation {
     #[schemars(with = "Option<Value>")]
     sites: Option<Box<RawValue>>,
     sloppy: Option<bool>,
+    /// A time to live such as `30m`, or `never`.
     ttl: Option<String>,
 }
 
@@ -290,6 +295,7 @@ pub(super) async fn handle_batch(
             "a batch can have at most {OPERATIONS_MAX} operations (limit batch_operations), not {count}"
         ))
     })?;
+    reject_repeated_written_key(&operations)?;
     let lease = pool.reserve_without_waiting(operations.len() * BUDGET_EXEMPT_RESPONSE_BYTES);
     drop(reserved);
     let timeout_ms = url_params::parse_timeout_ms(batch.timeout.as_deref())?;
@@ -319,6 +325,27 @@ pub(super) async fn handle_batch(
         results.append_result(&web, &pool, &pending_op, response);
     }
     Ok(results.into_response())
+}
+
+/// Rejects a batch whose result would depend on the order in which its operations happen to run.
+fn reject_repeated_written_key(operations: &[BatchOperation]) -> Result<(), ErrorBody> {
+    let writes = |at: usize| matches!(operations[at].op, BatchVerb::Write(_));
+    let mut positions = HashMap::with_capacity(operations.len());
+    for (at, operation) in operations.iter().enumerate() {
+        let bucket = operation.bucket.as_str();
+        let bucket = split_generation_name(bucket).map_or(bucket, |(name, _)| name);
+        if let Ok(name) = operation.parse_key_name()
+            && let Some(earlier) = positions.insert((bucket, name), at)
+            && (writes(earlier) || writes(at))
+        {
+            let error = invalid_argument(format!(
+                "a batch has no order, but operations {earlier} and {at} (counting from 0) name the same \
+                 key, and one of them writes it"
+            ));
+            return Err(error.not_applied().with_advice("Send them in separate requests"));
+        }
+    }
+    Ok(())
 }
 
 /// The result of one operation: the JSON body of the equivalent single request, plus its status and headers.

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     memory::pool::ByteLease,
-    view::{self, cluster::BucketView},
+    view::{self, cluster::BucketView, text_formats::check_ttl_ms},
 };
 
 /// A change needs a majority of the members, and may wait for another change.
@@ -62,6 +62,10 @@ pub(super) async fn create_or_update_bucket(
     let name = path_params(name)?;
     web.require_permission(&principal, AccessRight::ADMIN)?;
     let (options, _lease): (BucketOptions, _) = read_json_body(&web, request).await?;
+    if options.ttl_ms.is_some_and(|ms| ms > 0 && check_ttl_ms(ms).is_err()) {
+        let rejection = HttpError::bad_request("`ttl_ms` is too long to be honoured");
+        return Err(rejection.with_not_applied_note(Some("Write 0 for no expiry")));
+    }
     let create = BucketChange::Create(options.clone()).for_bucket(&name);
     let error = match send_bucket_request(&web, &principal, create).await {
         Ok(bucket) => return Ok(bucket_response(StatusCode::CREATED, bucket)),

@@ -102,7 +102,9 @@ pub(super) async fn handle_feed_request(
             "a feed covers a whole bucket (/feed/BUCKET), and the only valid value of from is now",
         ));
     }
-    let last = headers.get("last-event-id").and_then(|last| last.to_str().ok());
+    // An empty id means that there was no event yet, so it must not displace the parameter `cursor`.
+    let last = headers.get("last-event-id").filter(|last| !last.is_empty());
+    let last = last.map(|last| last.to_str().unwrap_or("?"));
     let wait_ms = u32::try_from(parse_wait(&params.wait)?.as_millis())
         .map_or(WAIT_MS_MAX, |ms| ms.min(WAIT_MS_MAX));
     let request = FeedRequest {
@@ -132,10 +134,12 @@ pub(super) async fn handle_feed_request(
     let first = read_page(&web, &headers, &request).await;
     if !is_stream {
         let page = first?;
+        let is_sorted = web.is_sorted(&request.bucket);
+        let changes = page.changes.iter().map(|change| ItemView::from_feed_item(change, is_sorted));
         return web.json_response(
             &principal.name,
             &FeedView {
-                changes: page.changes.iter().map(ItemView::from_feed_item).collect(),
+                changes: changes.collect(),
                 cursor: Cursor::from_bytes(page.cursor.clone()).to_text(),
                 snapshot_ends: page.snapshot_ends,
                 current: page.current,
@@ -274,7 +278,7 @@ impl FeedStream {
             if request.cursor.is_empty() && !request.from_now {
                 body.write_all(b"event: snapshot\ndata: {}\n\n")?;
             }
-            write_page_as_sse(body, &page)
+            write_page_as_sse(body, &page, self.web.is_sorted(&request.bucket))
         })?;
         request.cursor = page.cursor;
         request.wait_ms = WAIT_MS_MAX;
@@ -291,10 +295,10 @@ fn error_event(error: &HttpError) -> String {
 }
 
 /// Writes a page as events. Only the last has an id, so an interrupted page is resent in full.
-fn write_page_as_sse(body: &mut BodyWriter, page: &FeedReply) -> io::Result<()> {
+fn write_page_as_sse(body: &mut BodyWriter, page: &FeedReply, is_sorted: bool) -> io::Result<()> {
     for change in &page.changes {
         body.write_all(b"event: change\ndata: ")?;
-        serde_json::to_writer(&mut *body, &ItemView::from_feed_item(change))?;
+        serde_json::to_writer(&mut *body, &ItemView::from_feed_item(change, is_sorted))?;
         body.write_all(b"\n\n")?;
     }
     let cursor = Cursor::from_bytes(page.cursor.clone()).to_text();

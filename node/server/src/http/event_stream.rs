@@ -2,8 +2,12 @@
 //!
 //! Each reader fetches new entries at most five times per second. Events that repeat faster arrive as
 //! one entry with a count. A reader that stops reading is disconnected.
+//!
+//! An event's id is `RUN-NUMBER`. A reader that may have missed events gets an event of the kind `resync`,
+//! and then those that the node still has. That event has no type of its own, so that no `EventSource`
+//! overlooks it.
 
-use std::{convert::Infallible, fmt::Write as _, sync::Arc, time::Duration};
+use std::{convert::Infallible, fmt::Write as _, mem::take, sync::Arc, time::Duration};
 
 use axum::{
     Extension, Json,
@@ -25,7 +29,9 @@ use super::{
     error::HttpError,
     shared_state::{HttpFrontend, HttpState},
 };
-use crate::{access::ConnectionHandle, host::Host, memory::pool::Permit};
+use crate::{
+    access::ConnectionHandle, host::Host, memory::pool::Permit, view::text_formats::rfc3339,
+};
 
 const KEEP_ALIVE_COMMENT: &str = ": still here\n\n";
 /// The interval between keep-alive comments in the event stream.
@@ -58,7 +64,7 @@ pub(super) async fn get_recent_events(
     headers: HeaderMap,
 ) -> Result<Json<Value>, HttpError> {
     let principal = authorize(&web, &headers).await?;
-    let events = web.host.recent_events.events_after(0).into_iter();
+    let events = web.host.recent_events.events_after(0).entries.into_iter();
     let entries: Vec<Value> = events
         .map(|entry| entry.json)
         .filter(|event| may_see_event(&web.host, &principal, event))
@@ -78,12 +84,15 @@ pub(super) async fn stream_events(
         web.host.metrics.count_rejected(Limit::HttpEventStreams);
         return Err(HttpError::overloaded(Limit::HttpEventStreams));
     };
-    let after = headers.get("last-event-id");
-    let after = after.and_then(|after| after.to_str().ok()?.parse().ok());
+    let id_prefix = format!("{:016x}-", web.host.recent_events.run_id);
+    let last = headers.get("last-event-id").filter(|last| !last.is_empty());
+    let after = last.and_then(|last| last.to_str().ok()?.strip_prefix(&id_prefix)?.parse().ok());
     let events = EventStream {
         host: web.host.clone(),
         principal,
-        after: after.unwrap_or(0),
+        id_prefix,
+        after,
+        has_foreign_id: last.is_some() && after.is_none(),
         changes: None,
         _permit: permit,
     };
@@ -100,8 +109,11 @@ pub(super) async fn stream_events(
 struct EventStream {
     host: Arc<Host>,
     principal: Principal,
-    /// The number of the last event that was sent.
-    after: u64,
+    id_prefix: String,
+    /// The number of the last event that the reader has passed, if any.
+    after: Option<u64>,
+    /// True if the reader resumes from the id of another node, or from before a restart.
+    has_foreign_id: bool,
     /// `None` before the first part.
     changes: Option<watch::Receiver<u64>>,
     _permit: Permit,
@@ -119,16 +131,24 @@ impl EventStream {
             self.changes = Some(self.host.recent_events.subscribe());
             text.push_str("retry: 1000\n\n");
         }
-        for entry in self.host.recent_events.events_after(self.after) {
-            self.after = entry.number;
-            // Replace a hidden event by a keep-alive comment, so that the stream does not time out.
+        let later = self.host.recent_events.events_after(self.after.unwrap_or(0));
+        // Writing to a string cannot fail.
+        if take(&mut self.has_foreign_id) || (self.after.is_some() && !later.is_complete) {
+            let resync = json!({
+                "kind": "resync", "reason": "earlier events may be missing", "times": 1,
+                "at": rfc3339(self.host.clock.now().wall_ms), "seen_by": self.host.node_name(),
+            });
+            let _ = write!(text, "data: {resync}\n\n");
+        }
+        let prefix = &self.id_prefix;
+        for entry in later.entries {
             if may_see_event(&self.host, &self.principal, &entry.json) {
-                // Writing to a string cannot fail.
-                let _ = write!(text, "id: {}\ndata: {}\n\n", entry.number, entry.json);
-            } else {
-                text.push_str(KEEP_ALIVE_COMMENT);
+                let _ = write!(text, "id: {prefix}{}\ndata: {}\n\n", entry.number, entry.json);
             }
         }
+        // Even a reader that has got no event needs an id, to learn of a gap when it reconnects.
+        let _ = write!(text, "id: {prefix}{}\n\n", later.newest_number);
+        self.after = Some(later.newest_number);
         text
     }
 }

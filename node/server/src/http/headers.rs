@@ -53,7 +53,9 @@ pub(super) fn set(headers: &mut HeaderMap, name: HeaderName, value: impl TryInto
 /// Unquotes an entity tag. Accepts `W/`, because compressing proxies mark otherwise unchanged tags as weak.
 pub(super) fn parse_etag(tag: &str) -> Option<&str> {
     let tag = tag.trim();
-    tag.strip_prefix("W/").unwrap_or(tag).strip_prefix('"')?.strip_suffix('"')
+    let tag = tag.strip_prefix("W/").unwrap_or(tag).strip_prefix('"')?.strip_suffix('"')?;
+    // A quote in between belongs to a list of tags.
+    (!tag.contains('"')).then_some(tag)
 }
 
 /// Returns the entity tag in `If-None-Match` of a read.

@@ -108,10 +108,10 @@ fn add_key_operations(api: &mut ApiBuilder) {
         )
         .json_response::<ReadView<'_>>(412, "The key has siblings, and one value was expected");
     for (method, id, summary, unused) in [
-        ("put", "put", "Writes a value", &["blind", "by", "op"][..]),
+        ("put", "put", "Writes a value", &["blind", "by", "op", "resolve"][..]),
         ("post", "update", "Applies `op` to a value", &[]),
         ("patch", "patch", "Sets and removes fields of a JSON object", &["blind", "by", "op"]),
-        ("delete", "delete", "Deletes a key", &["by", "op", "ttl"]),
+        ("delete", "delete", "Deletes a key", &["by", "op", "resolve", "ttl"]),
     ] {
         let write = api
             .add_operation(method, KEY_PATH, id, summary)
@@ -123,7 +123,7 @@ fn add_key_operations(api: &mut ApiBuilder) {
             )
             .header_param(
                 "If-Match",
-                "A context in quotes: fails with 412 if the key has changed since",
+                "A context in quotes fails with 412 if the key has changed since, and `*` if it has no value",
             )
             .header_param("If-None-Match", "`*` fails with 412 if the key exists")
             .header_param(
@@ -132,12 +132,11 @@ fn add_key_operations(api: &mut ApiBuilder) {
             )
             .json_response::<WriteView<'_>>(200, "The write is on disk")
             .with_context_headers()
-            .error_responses(&[408, 409, 412, 413]);
+            .error_responses(&[408, 409, 412, 413, 415]);
         if method == "patch" {
             let object = json!({ "schema": { "type": "object" } });
             write.json["requestBody"] =
                 json!({ "required": true, "content": { MERGE_PATCH_CONTENT_TYPE: object } });
-            write.error_responses(&[415]);
         } else if method != "delete" {
             let bytes = json!({ "schema": { "type": "string", "format": "binary" } });
             write.json["requestBody"] =
@@ -145,6 +144,10 @@ fn add_key_operations(api: &mut ApiBuilder) {
             write.header_param(
                 "X-Quorate-Keep-Ttl",
                 "`true` in a put: a later renewal overrides `ttl`",
+            ).header_param(
+                "X-Quorate-Edit",
+                "`true` in the put of a document with a context: fails with 412 if a field that it changes \
+                 has changed since",
             );
         }
     }
@@ -159,7 +162,7 @@ fn add_key_operations(api: &mut ApiBuilder) {
         "/kv/_batch",
         "batch",
         "Runs up to 1,000 independent reads and writes, which share network messages and disk \
-         syncs",
+         syncs. A key that is written may occur only once",
     )
     .request_body::<BatchBody>()
     .with_response(
@@ -288,7 +291,7 @@ fn add_cluster_operations(api: &mut ApiBuilder) {
     );
     api.add_operation("get", "/events", "event_stream", "Streams the events").with_response(
         200,
-        "Server-sent events",
+        "Server-sent events. One of the kind `resync` says that events after `Last-Event-ID` may be missing",
         EVENT_STREAM_CONTENT_TYPE,
         json!({}),
     );
@@ -402,7 +405,7 @@ impl OperationBuilder<'_> {
     fn request_body<T: JsonSchema>(self) -> Self {
         self.json["requestBody"] =
             json!({ "content": { JSON_CONTENT_TYPE: { "schema": inline_schema::<T>() } } });
-        self.error_responses(&[408, 413])
+        self.error_responses(&[408, 413, 415])
     }
 
     fn empty_response(mut self, status: u16, description: &str) -> Self {
@@ -447,7 +450,9 @@ impl OperationBuilder<'_> {
                 410 => "The consumer must discard its cursor and restart the feed",
                 412 => "The condition does not hold",
                 413 => "The body is too large",
-                415 => "The body does not have the type that `Accept-Patch` names",
+                415 => {
+                    "The body lacks the type in `Accept-Patch`, or the coding in `Accept-Encoding`"
+                }
                 421 => "The node is not in the site that `X-Quorate-Site` names",
                 _ => "Too few replicas responded, or the node is overloaded",
             };

@@ -112,7 +112,7 @@ async fn run_query(
     let principal = web.principal_from_token(request.headers())?;
     let params: Parameters = parse_query(request.uri())?;
     let query = QueryRequest {
-        bucket,
+        bucket: bucket.clone(),
         source: source.clone(),
         range: parse_range(
             request.uri(),
@@ -131,7 +131,8 @@ async fn run_query(
         &[("wait", !is_of_items && !params.wait.is_empty())],
     )?;
     let wait_max = reverse_proxy::long_poll_time_limit(&request);
-    let result = match (if_none_match_etag(headers)?.filter(|_| is_of_items), &params.wait[..]) {
+    let tag = if is_of_items { if_none_match_etag(headers)? } else { None };
+    let result = match (tag, &params.wait[..]) {
         (None, "") => web.send_request(quorate_wire::Request::Query(query), &principal).await?,
         (tag, wait) => {
             let unless = parse_optional("If-None-Match", tag.unwrap_or("0"))?.unwrap_or(0);
@@ -148,10 +149,11 @@ async fn run_query(
     let quorate_wire::Response::Query(reply) = result else {
         return Ok(StatusCode::NOT_MODIFIED.into_response());
     };
+    let is_sorted = is_of_items || web.is_sorted(&bucket);
     let mut response = web.json_response(
         &principal.name,
         &PageView {
-            items: reply.items.iter().map(|item| ItemView::new(&source, item)).collect(),
+            items: reply.items.iter().map(|item| ItemView::new(&source, item, is_sorted)).collect(),
             cursor: reply.cursor.clone().map(|cursor| Cursor::from_bytes(cursor).to_text()),
             examined: reply.examined,
         },

@@ -24,8 +24,8 @@ use super::{
     content_negotiation::ResponseFormat,
     error::HttpError,
     headers::{
-        CAUSAL_CONTEXT, OP_ID, if_none_match_etag, response_with_body, set, set_context,
-        set_sibling_and_conflict_counts, set_strong_key_version,
+        CAUSAL_CONTEXT, OP_ID, if_none_match_etag, parse_etag, response_with_body, set,
+        set_context, set_sibling_and_conflict_counts, set_strong_key_version,
     },
     reverse_proxy,
     shared_state::HttpFrontend,
@@ -85,7 +85,7 @@ pub(super) async fn get(
     let unless = if_none_match_etag(headers).and_then(|tag| tag.map(parse_context).transpose());
     let wait_max = reverse_proxy::long_poll_time_limit(&request);
     let reply = match (unless, &query.wait[..]) {
-        // Ignore an unparsable entity tag, which may come from a cache. A full response is always valid.
+        // A cache may send several tags, or a foreign one. They are compared with the response below.
         (Ok(None) | Err(_), "") => {
             web.send_request(quorate_wire::Request::Get(get), principal).await?
         }
@@ -104,6 +104,14 @@ pub(super) async fn get(
     let quorate_wire::Response::Got(got) = reply else {
         return Ok(StatusCode::NOT_MODIFIED.into_response());
     };
+    let context = got.context.clone().map(Context::from_bytes);
+    if let Some(tags) = headers.get(header::IF_NONE_MATCH).and_then(|tags| tags.to_str().ok())
+        && let Some(text) =
+            context.as_ref().filter(|_| !got.siblings.is_empty()).map(Context::to_text)
+        && (tags == "*" || tags.split(',').any(|tag| parse_etag(tag) == Some(&text)))
+    {
+        return Ok(StatusCode::NOT_MODIFIED.into_response());
+    }
     let format = ResponseFormat::negotiate(headers);
     let as_json = |status: StatusCode| {
         let json = ReadView::new(&target.bucket, &key, &got);
@@ -124,7 +132,7 @@ pub(super) async fn get(
     set(headers, REPLICAS_HEADER, replicas);
     set_sibling_and_conflict_counts(headers, &got.siblings);
     set_strong_key_version(headers, got.version);
-    if let Some(context) = &got.context.map(Context::from_bytes) {
+    if let Some(context) = &context {
         set_context(headers, context);
     }
     Ok(response)
@@ -246,7 +254,9 @@ pub(super) async fn list_keys(
     let quorate_wire::Response::Keys(reply) = web.send_request(request, principal).await? else {
         return Err(HttpError::unexpected_response());
     };
-    let items = reply.items.iter().map(|item| NameView::from_key_and_sort(&item.key, &item.sort));
+    let is_sorted = web.is_sorted(&bucket);
+    let items = reply.items.iter();
+    let items = items.map(|item| NameView::from_listed(&item.key, &item.sort, is_sorted));
     let cursor = reply.cursor.clone().map(|cursor| Cursor::from_bytes(cursor).to_text());
     web.json_response(
         &principal.name,

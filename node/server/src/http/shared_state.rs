@@ -54,6 +54,10 @@ pub(crate) struct HttpFrontend {
 pub(super) type HttpState = State<Arc<HttpFrontend>>;
 
 impl HttpFrontend {
+    pub(super) fn is_sorted(&self, bucket: &str) -> bool {
+        self.host.find_bucket(bucket).is_some_and(|bucket| bucket.info.sorted)
+    }
+
     pub(crate) fn new(
         host: Arc<Host>,
         settings: HttpSettings,

@@ -11,6 +11,7 @@ use axum::{
 };
 use quorate_client::Context;
 use quorate_runtime::message::Principal;
+use quorate_wire::Mode;
 use schemars::JsonSchema;
 use serde::{Deserialize, de::IgnoredAny};
 
@@ -62,7 +63,7 @@ pub(super) struct WriteQuery {
     /// True if a delete without a context must not read the key first. Not with siblings or counters.
     #[serde(default)]
     blind: bool,
-    /// True if a patch with a context also replaces the conflicts that were read, in the fields that it names.
+    /// True if a patch with a context also replaces the conflicts that were read, in the fields it names.
     #[serde(default)]
     resolve: bool,
     op: Option<WriteKind>,
@@ -83,6 +84,13 @@ pub(super) async fn handle_write(
     let kind = resolve_write_kind(request.method(), query.op)?;
     if request.method() == Method::PATCH {
         require_merge_patch(request.headers())?;
+    } else if kind == WriteKind::Put
+        && is_merge_patch(request.headers())
+        && web.host.find_bucket(&target.bucket).is_some_and(|it| it.info.mode == Mode::Document)
+    {
+        let rejection =
+            HttpError::bad_request("a put would replace the document by this merge patch");
+        return Err(rejection.with_not_applied_note(Some("Use PATCH, or POST with op=patch")));
     }
     let operand = kind.properties().operand;
     if operand == WritePayloadKind::Tombstone {
@@ -142,11 +150,15 @@ fn resolve_write_kind(method: &Method, op: Option<WriteKind>) -> Result<WriteKin
     }
 }
 
+fn is_merge_patch(headers: &HeaderMap) -> bool {
+    let given = headers.get(header::CONTENT_TYPE).and_then(|text| text.to_str().ok());
+    let given = given.and_then(|text| text.split(';').next());
+    given.is_some_and(|given| given.trim().eq_ignore_ascii_case(MERGE_PATCH_CONTENT_TYPE))
+}
+
 /// Requires the merge patch content type, since that defines the meaning of a `PATCH` body (RFC 5789).
 fn require_merge_patch(headers: &HeaderMap) -> Result<(), HttpError> {
-    let given =
-        header_text(headers, &header::CONTENT_TYPE)?.and_then(|text| text.split(';').next());
-    if given.is_some_and(|given| given.trim().eq_ignore_ascii_case(MERGE_PATCH_CONTENT_TYPE)) {
+    if is_merge_patch(headers) {
         return Ok(());
     }
     let message = format!("a PATCH needs the header Content-Type: {MERGE_PATCH_CONTENT_TYPE}");
@@ -249,8 +261,10 @@ async fn execute_write(
     if reply.unread_context.is_none() {
         set_sibling_and_conflict_counts(headers, &reply.siblings);
     }
-    if let Some(context) = reply.context_for_next_write() {
-        set_context(headers, &Context::from_bytes(context.clone()));
+    if let Some(context) =
+        reply.own_context.or(reply.unread_context.is_none().then_some(reply.context))
+    {
+        set_context(headers, &Context::from_bytes(context));
     }
     set(headers, OP_ID, op_id);
     if reply.resent {

@@ -189,10 +189,10 @@ impl UnvalidatedWrite<'_> {
             condition = Condition::IfAbsent;
         }
         let op_id = self.op_id.map(str::parse::<OpId>).transpose().map_err(invalid_argument)?;
-        // With `X-Quorate-Keep-Ttl`, zero is the remaining time of a value that does not expire.
-        let is_kept_zero =
-            |ttl| self.keeps_ttl && parse_duration(ttl).is_ok_and(|ttl| ttl.is_zero());
-        let ttl_ms = self.ttl.map(|ttl| if is_kept_zero(ttl) { Ok(0) } else { parse_ttl(ttl) });
+        // With `X-Quorate-Keep-Ttl`, any remaining time is valid, and zero is that of a value without expiry.
+        let kept = self.ttl.filter(|_| self.keeps_ttl).and_then(|ttl| parse_duration(ttl).ok());
+        let kept_ms = kept.and_then(|ttl| u64::try_from(ttl.as_millis()).ok());
+        let ttl_ms = kept_ms.map(Ok).or_else(|| self.ttl.map(parse_ttl));
         let deletes = shape.operand == WritePayloadKind::Tombstone;
         let content_type = self.content_type.map(str::parse).transpose();
         let write = WriteRequest {
@@ -357,9 +357,11 @@ async fn fetch_delete_context(
             .not_applied()
             .with_advice("Read the key, and pass the same context to every attempt"));
     }
-    if seen.context.is_none() && delete.condition == Condition::IfExists {
+    // The condition could otherwise hold for a later value, which this delete would not remove.
+    if seen.siblings.is_empty() && delete.condition == Condition::IfExists {
         delete.basis = Some(WriteBasis::MissingKey);
+    } else {
+        delete.context = seen.context;
     }
-    delete.context = seen.context;
     Ok(())
 }

@@ -2,12 +2,16 @@
 //!
 //! Each entry is a JSON object with an increasing number. If an event repeats an earlier one, the
 //! new entry replaces the old one, and `times` counts the repetitions. So one busy key does not
-//! displace everything else. Readers read the remaining entries at their own pace.
+//! displace everything else. Readers read the remaining entries at their own pace, and learn if they have
+//! missed any.
 //!
 //! Unlike the logs, the entries name keys: a reader gets only those of the buckets that it may
 //! list anyway. Events that happen with every request are left out; metrics count those.
 
-use std::sync::Mutex;
+use std::sync::{
+    Mutex,
+    atomic::{AtomicU64, Ordering},
+};
 
 use lru::LruCache;
 use quorate_gossip::{Event as Membership, MemberState};
@@ -52,8 +56,21 @@ pub(crate) struct RecentEvent {
 pub(crate) struct RecentEvents {
     /// The entries, by their [`dedup_key`].
     entries: Mutex<LruCache<String, RecentEvent>>,
+    /// The highest number of an entry that was removed without a successor. It changes under the lock.
+    newest_lost: AtomicU64,
+    /// A random id, which tells these numbers from those of another node, or from before a restart.
+    pub(crate) run_id: u64,
     /// Publishes the sequence number of the newest event, to wake the clients that stream events.
     newest_number: watch::Sender<u64>,
+}
+
+/// What has happened after some event.
+pub(crate) struct LaterEvents {
+    pub(crate) entries: Vec<RecentEvent>,
+    /// False if later entries have been removed, or if there was no such event.
+    pub(crate) is_complete: bool,
+    /// The number after which to continue.
+    pub(crate) newest_number: u64,
 }
 
 /// Translates the ids of nodes and buckets to names.
@@ -73,13 +90,16 @@ impl IdToNameLookup<'_> {
     }
 }
 
-impl Default for RecentEvents {
-    fn default() -> Self {
-        Self { entries: Mutex::new(LruCache::unbounded()), newest_number: watch::Sender::default() }
-    }
-}
-
 impl RecentEvents {
+    pub(crate) fn new(run_id: u64) -> Self {
+        Self {
+            entries: Mutex::new(LruCache::unbounded()),
+            newest_lost: AtomicU64::default(),
+            run_id,
+            newest_number: watch::Sender::default(),
+        }
+    }
+
     /// Records an event of the shard `member`, unless its kind is not shown to operators.
     pub(crate) fn record(
         &self,
@@ -115,7 +135,7 @@ impl RecentEvents {
         json["at"] = json!(rfc3339(wall_ms()));
         json["seen_by"] = json!(node);
         if entries.len() == EVENTS_MAX {
-            entries.pop_lru();
+            self.note_loss(entries.pop_lru().map(|(_, entry)| entry));
         }
         entries.put(identity, RecentEvent { number, json });
         self.newest_number.send_replace(number);
@@ -128,16 +148,26 @@ impl RecentEvents {
             entry.json["bucket"].as_str().is_some_and(|name| names_bucket(name.as_bytes(), bucket))
         });
         for identity in of_bucket.map(|(identity, _)| identity.clone()).collect::<Vec<_>>() {
-            entries.pop(&identity);
+            self.note_loss(entries.pop(&identity));
         }
     }
 
+    fn note_loss(&self, removed: Option<RecentEvent>) {
+        self.newest_lost.fetch_max(removed.map_or(0, |entry| entry.number), Ordering::Relaxed);
+    }
+
     /// Returns all events whose sequence number is above `after`.
-    pub(crate) fn events_after(&self, after: u64) -> Vec<RecentEvent> {
+    pub(crate) fn events_after(&self, after: u64) -> LaterEvents {
         let entries = self.entries.lock().expect("a panic ends the process");
         let newer =
             entries.iter().rev().map(|(_, entry)| entry).filter(|entry| after < entry.number);
-        newer.cloned().collect()
+        let newest_number = *self.newest_number.borrow();
+        LaterEvents {
+            entries: newer.cloned().collect(),
+            is_complete: (self.newest_lost.load(Ordering::Relaxed)..=newest_number)
+                .contains(&after),
+            newest_number,
+        }
     }
 
     /// A receiver that changes with every new entry.
@@ -243,18 +273,20 @@ mod tests {
 
     #[test]
     fn recent_events_keep_newest_entries_and_notify_readers() {
-        let recent_events = RecentEvents::default();
+        let recent_events = RecentEvents::new(0);
         for epoch in 1..=EVENTS_MAX as u64 + 2 {
             record(&recent_events, &ring(epoch));
         }
-        let newer = recent_events.events_after(3);
+        let newer = recent_events.events_after(3).entries;
         assert_eq!(newer.first().unwrap().number, 4);
         assert_eq!(newer.len(), EVENTS_MAX - 1);
+        let is_complete = |after| recent_events.events_after(after).is_complete;
+        assert_eq!([1, 2, 258, 259].map(is_complete), [false, true, true, false]);
         let mut changes = recent_events.subscribe();
         assert!(!changes.has_changed().unwrap());
         record(&recent_events, &Event::Ready);
         let newest = *changes.borrow_and_update();
-        let next = recent_events.events_after(newest - 1);
+        let next = recent_events.events_after(newest - 1).entries;
         let json = &next[0].json;
         assert_eq!(
             (next.len(), &json["kind"], &json["seen_by"]),
@@ -264,7 +296,7 @@ mod tests {
 
     #[test]
     fn repeated_event_replaces_earlier_entry_and_names_key() {
-        let recent_events = RecentEvents::default();
+        let recent_events = RecentEvents::new(0);
         let siblings = |key: &'static [u8], count| Event::ManySiblings {
             key: RecordKey::new(0, BucketId(1), key.into()),
             count,
@@ -275,7 +307,7 @@ mod tests {
         for count in 26..=100 {
             record(&recent_events, &siblings(b"busy", count));
         }
-        let entries = recent_events.events_after(0);
+        let entries = recent_events.events_after(0).entries;
         let kinds: Vec<_> = entries.iter().map(|entry| entry.json["kind"].clone()).collect();
         assert_eq!(kinds, ["ready", "many_siblings", "many_siblings"]);
         assert_eq!(entries[1].json["key_base64"], "/w==");
@@ -286,7 +318,7 @@ mod tests {
 
     #[test]
     fn dropped_bucket_has_no_events() {
-        let recent_events = RecentEvents::default();
+        let recent_events = RecentEvents::new(0);
         let corrupt =
             |id| Event::CorruptRecord { key: RecordKey::new(0, BucketId(id), "key".into()) };
         record(&recent_events, &corrupt(1));
@@ -295,15 +327,16 @@ mod tests {
         }
         recent_events.forget_bucket("carts");
         record(&recent_events, &corrupt(2));
-        let left = recent_events.events_after(0);
+        assert!(!recent_events.events_after(1).is_complete);
+        let left = recent_events.events_after(0).entries;
         assert_eq!((left.len(), &left[0].json["bucket"]), (1, &json!("carts2")));
     }
 
     #[test]
     fn ring_change_event_has_epoch_and_phase() {
-        let recent_events = RecentEvents::default();
+        let recent_events = RecentEvents::new(0);
         record(&recent_events, &ring(7));
-        let json = &recent_events.events_after(0)[0].json;
+        let json = &recent_events.events_after(0).entries[0].json;
         assert_eq!(
             (&json["kind"], &json["epoch"], &json["state"]),
             (&json!("ring"), &json!(7), &json!("moving"))
@@ -312,7 +345,7 @@ mod tests {
 
     #[test]
     fn cluster_events_appear_once_and_others_name_their_shard() {
-        let recent_events = RecentEvents::default();
+        let recent_events = RecentEvents::new(0);
         let names = IdToNameLookup { node: &|_| "n2/1".to_owned(), bucket: &|_| None };
         let forgotten = |name: &str| Event::MemberForgotten { name: name.into() };
         for member in ["n1", "n1/1"] {
@@ -326,7 +359,7 @@ mod tests {
             "n1/1",
             || 0,
         );
-        let entries = recent_events.events_after(0).into_iter();
+        let entries = recent_events.events_after(0).entries.into_iter();
         let shown = entries
             .map(|it| json!(["kind", "node", "shard", "times"].map(|field| &it.json[field])));
         let expected = json!([
@@ -339,8 +372,8 @@ mod tests {
 
     #[test]
     fn per_request_events_are_not_recorded() {
-        let recent_events = RecentEvents::default();
+        let recent_events = RecentEvents::new(0);
         record(&recent_events, &Event::Rejected { limit: quorate_wire::Limit::KeyQueue });
-        assert!(recent_events.events_after(0).is_empty());
+        assert!(recent_events.events_after(0).entries.is_empty());
     }
 }

@@ -48,7 +48,7 @@ impl<'a> SortView<'a> {
     }
 }
 
-/// A key, and its sort key unless that is empty.
+/// A key, and its sort key. An empty sort key is omitted, except in the listing of a sorted bucket.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct NameView<'a> {
     #[serde(flatten)]
@@ -65,7 +65,13 @@ impl<'a> NameView<'a> {
 
     /// Creates the view from the parts of a name.
     pub fn from_key_and_sort(key: &'a [u8], sort: &'a [u8]) -> Self {
-        Self { key: KeyView::new(key), sort: (!sort.is_empty()).then(|| SortView::new(sort)) }
+        Self::from_listed(key, sort, false)
+    }
+
+    /// Creates the view of a listed name. In a sorted bucket, it shows even an empty sort key.
+    pub fn from_listed(key: &'a [u8], sort: &'a [u8], is_sorted: bool) -> Self {
+        let has_sort = is_sorted || !sort.is_empty();
+        Self { key: KeyView::new(key), sort: has_sort.then(|| SortView::new(sort)) }
     }
 }
 
@@ -233,16 +239,16 @@ pub struct ItemView<'a> {
 
 impl<'a> ItemView<'a> {
     /// Creates the view of a change in a feed, which looks like a hit in an index.
-    pub fn from_feed_item(item: &'a QueryItem) -> Self {
-        Self::new(&QuerySource::Index(String::new()), item)
+    pub fn from_feed_item(item: &'a QueryItem, is_sorted: bool) -> Self {
+        Self::new(&QuerySource::Index(String::new()), item, is_sorted)
     }
 
-    /// Creates the view of a query result. A collection item always shows its sort key, an index hit its key.
-    pub fn new(source: &QuerySource, item: &'a QueryItem) -> Self {
+    /// Creates the view of a query result. A sorted bucket shows the sort key, and an index the key.
+    pub fn new(source: &QuerySource, item: &'a QueryItem, is_sorted: bool) -> Self {
         let is_hit = matches!(source, QuerySource::Index(_));
         Self {
             key: is_hit.then(|| KeyView::new(&item.key)),
-            sort: (!is_hit || !item.sort.is_empty()).then(|| SortView::new(&item.sort)),
+            sort: (is_sorted || !item.sort.is_empty()).then(|| SortView::new(&item.sort)),
             context: Context::from_bytes(item.context.clone()).to_text(),
             siblings: VersionView::from_versions(&item.siblings),
             conflicts: ConflictsView::from_siblings(&item.siblings),
@@ -257,7 +263,7 @@ pub struct WriteView<'a> {
     #[serde(flatten)]
     key: BucketKeyView<'a>,
     /// The context for the next write. It covers only what the writer has read or written.
-    context: Option<String>,
+    context: String,
     /// The context for a write that merges `siblings`, if they include more than `context` covers.
     #[serde(skip_serializing_if = "Option::is_none")]
     merge_context: Option<String>,
@@ -287,11 +293,12 @@ impl<'a> WriteView<'a> {
         let first_value = reply.siblings.first().and_then(|first| first.value.as_ref());
         let is_document = first_value.is_some_and(|value| value.starts_with(b"{"));
         let text = |context: &Bytes| Context::from_bytes(context.clone()).to_text();
-        let context = reply.context_for_next_write();
-        let covers_more = context != Some(&reply.context) && reply.unread_context.is_none();
+        // Until an upgrade is finalized, nodes issue only the context of all siblings.
+        let context = reply.own_context.as_ref().unwrap_or(&reply.context);
+        let covers_more = *context != reply.context && reply.unread_context.is_none();
         Self {
             key: BucketKeyView::new(bucket, key),
-            context: context.map(text),
+            context: text(context),
             merge_context: covers_more.then(|| text(&reply.context)),
             durable_on: node_names(&reply.durable_on),
             stored_on: node_names(&reply.stored_on),

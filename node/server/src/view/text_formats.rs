@@ -41,12 +41,15 @@ pub fn parse_ttl(text: &str) -> Result<u64, String> {
     if text == "never" {
         return Ok(0);
     }
-    match u64::try_from(parse_duration(text)?.as_millis()) {
-        Ok(ms) if (1..=TTL_DAYS_MAX * 86_400_000).contains(&ms) => Ok(ms),
-        Ok(_) | Err(_) => Err(format!(
-            "a time to live must be from 1ms to {TTL_DAYS_MAX}d; write `never` for no expiry"
-        )),
+    check_ttl_ms(u64::try_from(parse_duration(text)?.as_millis()).unwrap_or(u64::MAX))
+}
+
+/// Rejects a time to live that would end up meaning no expiry.
+pub fn check_ttl_ms(ms: u64) -> Result<u64, String> {
+    if (1..=TTL_DAYS_MAX * 86_400_000).contains(&ms) {
+        return Ok(ms);
     }
+    Err(format!("a time to live must be from 1ms to {TTL_DAYS_MAX}d; write `never` for no expiry"))
 }
 
 /// Parses a timeout: a duration above zero.
@@ -58,7 +61,7 @@ pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     Ok(timeout)
 }
 
-/// Parses a size such as `100`, `64KiB` or `1MiB`. Rejects `1M`, which other programs read as `1MiB` or `1MB`.
+/// Parses a size such as `100`, `64KiB` or `1MiB`. Rejects `1M`, which may mean `1MiB` or `1MB`.
 pub fn parse_size(text: &str) -> Result<u32, String> {
     let size = ParseOptions::default().reject_short_units().parse(text);
     let size = size.map_err(|_| format!("{text:?} is not a size like 100, 64KiB, 1MiB or 1MB"))?;

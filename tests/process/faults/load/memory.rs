@@ -224,7 +224,8 @@ fn expanded_redis_values_stay_within_memory_budget() {
 /// Stores a value of which JSON needs six bytes for each byte. A repeated call adds a sibling.
 fn put_control_characters(http: &HttpClient, path: &str, last: u8) {
     let value = [vec![1; 999_999], vec![last]].concat();
-    let put = || http.put(&format!("{path}?timeout=1m"), &value, &[]).status == 200;
+    let separator = if path.contains('?') { '&' } else { '?' };
+    let put = || http.put(&format!("{path}{separator}timeout=1m"), &value, &[]).status == 200;
     wait_until("the value is stored", put);
 }
 
@@ -252,7 +253,7 @@ async fn unread_pages_stay_within_memory_budget() {
     dev.ok(&words("bucket create values --sorted --feed 1h"));
     dev.ok(&words("bucket create keys --feed 1h"));
     let http = HttpClient::new(&dev, 1);
-    (0..8).for_each(|number| put_control_characters(&http, "/kv/values/k", number));
+    (0..8).for_each(|number| put_control_characters(&http, "/kv/values/k?sort=", number));
     // These keys fill a page of the log or of a listing.
     let client = dev.pinned_client(1).await;
     for number in 0..300 {
