@@ -7,6 +7,7 @@ mod clocks;
 mod documents;
 mod engines;
 mod escaping;
+mod feed;
 mod growing;
 mod health;
 mod help;
@@ -134,8 +135,12 @@ fn context_option_last_reuses_context_of_previous_command() {
     dev.ok(&last("one"));
     dev.ok(&last("two"));
     assert_eq!(dev.ok(&["get", "recent", "k"]).values(), ["two"]);
-    // The saved context does not cover the new sibling, so `--context last` is rejected until the next get.
-    dev.ok(&["put", "recent", "k", "three"]);
+    // The context of a write does not cover the sibling that the writer has not read.
+    dev.ok(&["put", "recent", "k", "own"]);
+    dev.ok(&last("three"));
+    assert_eq!(dev.ok(&["get", "recent", "k"]).values(), ["three", "two"]);
+    // A read that fails to print the values leaves no usable context.
+    dev.fails(6, "conflict", &["get", "recent", "k", "--value"]);
     let unread = dev.fails(2, "bad_context", &last("four"));
     let message = unread.json["error"]["message"].as_str().unwrap();
     assert!(message.contains("get recent k"), "{message}");

@@ -45,7 +45,7 @@ pub(crate) enum BulkCommand {
     Export(export::ExportArgs),
     /// Print a snapshot of a bucket, then stream its changes.
     #[command(after_help = examples(&[
-        "feed orders --cursor-file orders.cursor",
+        "feed orders --cursor-file orders.cursor -- ./apply-changes.sh",
         "feed orders --from-now --part 1/4",
     ]))]
     Feed(change_feed::FeedArgs),

@@ -80,7 +80,7 @@ fn backup_of_two_shards_is_continued_and_restored_with_one() {
         dev.ok(&["import", "f", dev.path("keys").to_str().unwrap()]);
         dev.wait_until_settled();
     };
-    let feed = "feed f --cursor-file cursor --until-current";
+    let feed = "feed f --cursor-file cursor --until-current -- cat";
     run("bucket create f --feed 1h");
     import(0..20);
     let changes = json_lines(&dev, feed);
@@ -266,7 +266,7 @@ fn incremental_backup_of_recreated_sorted_bucket_omits_old_keys() {
         "backup monday --bucket resorted",
         "bucket drop resorted --yes",
         "bucket create resorted --sorted",
-        "put resorted new v",
+        "put resorted new v --sort ",
         "backup tuesday --bucket resorted --since monday",
     ] {
         dev.ok(&words(line));

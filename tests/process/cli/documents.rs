@@ -97,10 +97,13 @@ fn import_values(dev: &DevCluster) {
 
 /// Creates conflicts by sending several patches with the same context, which makes them concurrent.
 fn make_conflicts(dev: &DevCluster) {
-    let first = dev.ok(&words("put users ann {} --ttl 1h"));
+    let first = dev.ok(&words("put users ann {} --ttl 1h --sort="));
     let numbers = format!(r#"{{"a":1,"n":{EXACT_NUMBERS}}}"#);
     for patch in [&numbers, r#"{"a":{"b":2},"n":7}"#, WINNING_JSON] {
-        stdout_of(dev, &format!("patch users ann {patch} --w 3 --context {}", first.context()));
+        stdout_of(
+            dev,
+            &format!("patch users ann --sort= {patch} --w 3 --context {}", first.context()),
+        );
     }
 }
 
@@ -111,8 +114,12 @@ fn show_conflicts(dev: &DevCluster) {
         assert!(json.contains(&conflicts), "{json}");
     };
     dev.retry(&words("find users by-city --count"));
-    let reads =
-        ["get users ann", "items users ann", "find users by-city Oslo", "explain users ann"];
+    let reads = [
+        "get users ann --sort=",
+        "items users ann",
+        "find users by-city Oslo",
+        "explain users ann --sort=",
+    ];
     for read in reads {
         let text = stdout_of(dev, read);
         assert!(text.contains(&format!("conflict in /n: also 7, {EXACT_NUMBERS}")), "{text}");
@@ -124,17 +131,23 @@ fn show_conflicts(dev: &DevCluster) {
         );
     }
     let web = HttpClient::new(dev, 2);
-    for path in
-        ["/kv/users/ann", "/items/users/ann", "/index/users/by-city", "/v1/explain/users/ann"]
-    {
+    for path in [
+        "/kv/users/ann?sort=",
+        "/items/users/ann",
+        "/index/users/by-city",
+        "/v1/explain/users/ann?sort=",
+    ] {
         assert_has_conflicts(&web.get(path, &[("Accept", "application/json")]).body);
     }
     assert_has_conflicts(
-        &web.post("/kv/_batch", br#"{"operations":[{"op":"get","bucket":"users","key":"ann"}]}"#)
-            .body,
+        &web.post(
+            "/kv/_batch",
+            br#"{"operations":[{"op":"get","bucket":"users","key":"ann","sort":""}]}"#,
+        )
+        .body,
     );
-    assert_has_conflicts(&web.post("/kv/users/ann?op=patch", b"{}").body);
-    let raw = web.get("/kv/users/ann", &[]);
+    assert_has_conflicts(&web.post("/kv/users/ann?sort=&op=patch", b"{}").body);
+    let raw = web.get("/kv/users/ann?sort=", &[]);
     assert_eq!(
         (&raw.body[..], raw.header("x-quorate-conflicts")),
         (WINNING_JSON.as_bytes(), Some("3"))
@@ -154,10 +167,10 @@ fn restore_conflicts(dev: &DevCluster) {
     assert_eq!(export("again"), monday);
     let import = |line| parse_output(&dev.run_with_stdin(&words(line), monday[0].as_bytes())).exit;
     assert_eq!([import("import copy - --swap"), import("import default -")], [0, 2]);
-    assert_eq!(export("copy"), monday[..1]);
+    assert_eq!(export("copy"), [monday[0].replace(r#""sort":"","#, "")]);
 
     // Rewriting the winning values resolves the conflicts without changing the document.
-    stdout_of(dev, &format!("patch users ann {WINNING_JSON}"));
+    stdout_of(dev, &format!("patch users ann --sort= {WINNING_JSON}"));
     let tuesday = export("users");
     assert!(!tuesday[0].contains("conflicts"), "{tuesday:?}");
     dev.ok(&words("backup tuesday --bucket users --since monday"));
@@ -165,8 +178,27 @@ fn restore_conflicts(dev: &DevCluster) {
     assert_eq!(export("again"), tuesday);
     dev.ok(&words("restore monday --as again --merge"));
     assert_eq!(export("again"), tuesday, "the conflicts stay resolved");
-    stdout_of(dev, r#"patch again ann {"n":0,"new":1}"#);
+    stdout_of(dev, r#"patch again ann --sort= {"n":0,"new":1}"#);
     dev.sleep_past_restore_margin();
     dev.ok(&words("restore monday --as again --replace"));
     assert_eq!(export("again"), monday);
+}
+
+#[test]
+fn patch_with_context_ends_conflicts_only_with_resolve() {
+    let dev = DevCluster::shared();
+    dev.ok(&words("bucket create resolved --mode document"));
+    let first = dev.ok(&words("put resolved k {}"));
+    for value in [1, 2] {
+        stdout_of(
+            &dev,
+            &format!(r#"patch resolved k {{"a":{value}}} --w 3 --context {}"#, first.context()),
+        );
+    }
+    dev.fails(2, "invalid_argument", &words(r#"patch resolved k {"a":3} --resolve"#));
+    for (patch, has_conflicts) in [(r#"{"a":3}"#, true), (r#"{"a":4} --resolve"#, false)] {
+        dev.ok(&words("get resolved k"));
+        let written = dev.ok(&words(&format!("patch resolved k --context last {patch}")));
+        assert_eq!(written.json.get("conflicts").is_some(), has_conflicts, "{written:?}");
+    }
 }

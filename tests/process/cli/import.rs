@@ -160,7 +160,7 @@ fn rdb_import_converts_hashes_to_documents() {
         let CliResult { exit, json } = import(&dev, &[bucket], RDB_SNAPSHOT);
         assert_eq!([&json["imported"], &json["failed"]], [2, 0], "{json}");
         assert!(exit == 2 && json.to_string().contains("not_document"), "{json}");
-        let got = dev.output(&["get", bucket, "hash:small", "--value"]);
+        let got = dev.output(&["get", bucket, "hash:small", "--sort=", "--value"]);
         assert_eq!(parse_output(&got).json, json!({ "born": "1815", "name": "Ada" }));
     }
 }
@@ -265,4 +265,12 @@ fn batched_import_handles_existing_duplicate_and_invalid_keys() {
             }
         }
     }
+}
+
+#[test]
+fn import_rejects_expiry_of_zero() {
+    let dev = DevCluster::shared_with_bucket("zero-expiry");
+    let line = br#"{"key":"k","siblings":[{"value":"v","expires_at_ms":0}]}"#;
+    let done = import(&dev, &["zero-expiry"], line);
+    assert!(done.exit == 2 && done.json.to_string().contains("never"), "{done:?}");
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quorate_harness::{DevCluster, parse_output, run_in};
+use quorate_harness::{DevCluster, parse_output, run_in, words};
 
 #[test]
 fn invalid_arguments_are_rejected_without_side_effects() {
@@ -128,4 +128,18 @@ fn serve_rejects_foreign_data_dir_busy_port_and_bad_config() {
     other.node("start", 1);
     let own = dev.run_on(1, &["get", "default", "k", "--r", "1"]);
     assert_eq!(own.values(), ["v"]);
+}
+
+#[test]
+fn marked_retry_that_is_too_old_is_not_applied() {
+    let dev = DevCluster::shared();
+    dev.retry(&words("bucket create late-retries --mode strong"));
+    // This version 7 UUID is from 1970.
+    let retry = "--op-id 00000000100070008000000000000001 --retry";
+    dev.retry(&words("put late-retries k v --ttl 1h"));
+    for write in
+        ["put late-retries k w", "append late-retries k w", "renew late-retries k --ttl 2h"]
+    {
+        dev.fails(4, "unknown_outcome", &words(&format!("{write} {retry}")));
+    }
 }

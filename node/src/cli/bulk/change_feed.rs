@@ -1,9 +1,12 @@
 //! `quorate feed`: prints a bucket, and then its changes.
 
 use std::{
-    fs,
-    io::{ErrorKind, Write as _},
+    ffi::OsString,
+    fs::{self, File},
+    io::{self, ErrorKind, Write as _},
+    os::{fd::AsFd as _, unix::fs::FileTypeExt as _},
     path::{Path, PathBuf},
+    process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
@@ -32,7 +35,7 @@ pub(crate) struct FeedArgs {
     /// A bucket whose change feed is enabled, for example with `bucket set BUCKET --feed 24h`.
     bucket: String,
     /// Resume from the cursor in this file, if it exists, and save the cursor there after each
-    /// page.
+    /// page. Not with a pipe, whose reader could crash with unread changes: give a COMMAND instead.
     #[arg(long)]
     cursor_file: Option<PathBuf>,
     /// If there is no saved cursor, skip the initial snapshot and print only new changes.
@@ -46,6 +49,10 @@ pub(crate) struct FeedArgs {
     /// majority of some key's replicas is unreachable for --timeout (30 seconds by default).
     #[arg(long)]
     until_current: bool,
+    /// Instead of printing a page of changes, run this command with the lines on its stdin. The
+    /// cursor is saved only after the command has exited with 0; otherwise the feed fails.
+    #[arg(last = true)]
+    command: Vec<OsString>,
 }
 
 impl FeedArgs {
@@ -60,6 +67,7 @@ impl FeedArgs {
         if out.is_captured() && !self.until_current {
             return Err(Failure::usage("in the shell, a feed needs --until-current"));
         }
+        let output_file = self.output_file_to_sync(out)?;
         let mut feed = client.bucket(&self.bucket).feed().cursor(self.saved_cursor()?.as_ref());
         if self.from_now {
             feed = feed.from_now();
@@ -73,13 +81,21 @@ impl FeedArgs {
         let timeout = timeout.or_else(|| self.until_current.then_some(STALL_TIMEOUT));
         let mut progressed = Instant::now();
         let mut notes = WaitReasonPrinter::default();
+        let mut is_sorted = None;
         out.begin_item_stream();
         loop {
-            let reason = match raw::feed(&mut feed).await {
-                Ok(page) => {
+            let next_page = async {
+                let sorted = match is_sorted {
+                    Some(known) => known,
+                    None => *is_sorted.insert(client.admin().bucket(&self.bucket).await?.sorted),
+                };
+                raw::feed(&mut feed).await.map(|page| (page, sorted))
+            };
+            let reason = match next_page.await {
+                Ok((page, sorted)) => {
                     let current = page.current;
                     let stall = page.stalled.then(|| stall_reason(&page));
-                    self.print_page_and_save_cursor(page, out)?;
+                    self.deliver_page_and_save_cursor(page, sorted, output_file.as_ref(), out)?;
                     if current && self.until_current {
                         return Ok(0);
                     }
@@ -125,18 +141,61 @@ impl FeedArgs {
         }
     }
 
-    /// Prints a page and then saves its cursor, so that a crash cannot skip changes.
-    fn print_page_and_save_cursor(
+    /// Fails if a saved cursor could get ahead of the consumer. Returns the output, if it is a file that must
+    /// be on disk before the cursor is.
+    fn output_file_to_sync(&self, out: &CommandOutput) -> Result<Option<File>, Failure> {
+        if out.is_captured() && (self.cursor_file.is_some() || !self.command.is_empty()) {
+            return Err(Failure::usage(
+                "in the shell, a feed cannot wait for its consumer; run `quorate feed BUCKET --cursor-file \
+                 FILE -- COMMAND` by itself",
+            ));
+        }
+        if self.cursor_file.is_none() || !self.command.is_empty() {
+            return Ok(None);
+        }
+        let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+        let kind = stdout.metadata()?.file_type();
+        if kind.is_fifo() || kind.is_socket() {
+            return Err(Failure::usage(
+                "with a pipe, --cursor-file would skip changes if the reader crashes; nothing was read. \
+                 Write `-- COMMAND` instead of `| COMMAND`: the command then runs for each page, and the \
+                 cursor is saved once it has succeeded",
+            ));
+        }
+        Ok(kind.is_file().then_some(stdout))
+    }
+
+    /// Delivers a page and then saves its cursor, so that a crash cannot skip changes.
+    fn deliver_page_and_save_cursor(
         &self,
         page: FeedReply,
+        is_sorted: bool,
+        output_file: Option<&File>,
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
-        for change in page.changes {
-            let line =
-                BulkRecord::new(Name::new(change.key, change.sort), change.siblings).to_line();
-            out.print_raw_item(&line, || serde_json::from_slice::<&RawValue>(&line).ok())?;
+        let has_changes = !page.changes.is_empty();
+        let lines = page.changes.into_iter().map(|change| {
+            let record = BulkRecord::new(Name::new(change.key, change.sort), change.siblings);
+            record.to_listed_line(is_sorted)
+        });
+        match &self.command[..] {
+            _ if !has_changes => {}
+            [] => {
+                for line in lines {
+                    out.print_raw_item(&line, || serde_json::from_slice::<&RawValue>(&line).ok())?;
+                }
+                out.flush()?;
+                output_file.map_or(Ok(()), File::sync_data)?;
+            }
+            [program, arguments @ ..] => {
+                run_consumer(Command::new(program).args(arguments), lines).map_err(|error| {
+                    Failure::usage(format!(
+                        "{}: {error}; the cursor was not advanced past this page",
+                        program.display()
+                    ))
+                })?;
+            }
         }
-        out.flush()?;
         if page.snapshot_ends && !self.until_current {
             print_to_stderr("the snapshot has ended; changes follow");
         }
@@ -149,6 +208,19 @@ impl FeedArgs {
     }
 }
 
+/// Runs a command with `lines` on its stdin. Fails unless it exits with 0.
+fn run_consumer(command: &mut Command, mut lines: impl Iterator<Item = Vec<u8>>) -> io::Result<()> {
+    let mut child = command.stdin(Stdio::piped()).spawn()?;
+    let written = child.stdin.take().map_or(Ok(()), |mut stdin| {
+        lines.try_for_each(|mut line| {
+            line.push(b'\n');
+            stdin.write_all(&line)
+        })
+    });
+    let status = child.wait()?;
+    if status.success() { written } else { Err(io::Error::other(status.to_string())) }
+}
+
 fn stall_reason(page: &FeedReply) -> String {
     let reason = "at least one key cannot be read from a majority of its replicas";
     match &page.unresponsive[..] {
@@ -158,7 +230,7 @@ fn stall_reason(page: &FeedReply) -> String {
 }
 
 /// Replaces the file atomically, so that a crash leaves either the old or the new cursor.
-fn save_cursor(path: &Path, cursor: &str) -> std::io::Result<()> {
+fn save_cursor(path: &Path, cursor: &str) -> io::Result<()> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     let mut file = tempfile::NamedTempFile::new_in(folder.unwrap_or_else(|| Path::new(".")))?;
     writeln!(file, "{cursor}")?;

@@ -98,7 +98,7 @@ impl ExportArgs {
             for record in &page.records {
                 match self.format {
                     ExportFormat::Jsonl => {
-                        let line = record.to_line();
+                        let line = record.to_listed_line(bucket.sorted);
                         out.print_raw_item(&line, || {
                             serde_json::from_slice::<&RawValue>(&line).ok()
                         })?;

@@ -54,10 +54,7 @@ use super::{
     record::{ClusterTimeAtStart, check_bucket_not_dropped},
     restore_marker::UnfinishedRestoreMarker,
 };
-use crate::cli::{
-    failure::Failure,
-    terminal::output::{CommandOutput, print_to_stderr},
-};
+use crate::cli::{failure::Failure, terminal::output::CommandOutput};
 
 /// The maximum number of key hashes (18 MiB) tracked to detect duplicate keys in the input. A duplicate of an
 /// untracked key costs one more request, and is not counted as a replacement.
@@ -95,7 +92,7 @@ pub(crate) struct ImportArgs {
     /// export.
     #[arg(long)]
     key: Option<String>,
-    /// The field, JSON pointer or column that contains the sort key, for a sorted bucket. Sort keys
+    /// The field, JSON pointer or column that contains the sort key; a sorted bucket needs it. Sort keys
     /// are compared byte by byte, so use --sort-width for numbers.
     #[arg(long, requires = "key")]
     sort: Option<String>,
@@ -337,8 +334,12 @@ impl ImportRun<'_> {
         file: Option<File>,
     ) -> Result<ImportReport, Failure> {
         let mut lines = self.args.line_reader(input.fill_buf()?)?;
-        let lacks_sort_keys =
-            self.bucket.sorted && self.args.sort.is_none() && !lines.is_export_format();
+        if self.bucket.sorted && self.args.sort.is_none() && !lines.is_export_format() {
+            return Err(Failure::usage(
+                "the bucket is sorted, so each line needs a sort key; nothing was imported. Select it with \
+                 --key FIELD --sort FIELD",
+            ));
+        }
         let mut source = ImportInputKind::Values;
         if lines.is_export_format() {
             source = ImportInputKind::Export;
@@ -350,12 +351,6 @@ impl ImportRun<'_> {
         let lines = lines.spawn_reader_thread(input);
         let position = move || Some((file.as_ref()?.stream_position().ok()?, size?));
         self.write_with_progress(lines, source, position).await?;
-        if lacks_sort_keys && self.tally.replaced_count() != 0 {
-            print_to_stderr(
-                "warning: the bucket is sorted, but without --sort only the last line of each key was kept. \
-                 To keep every line, import into an empty bucket with --key FIELD --sort FIELD",
-            );
-        }
         Ok(self.line_import_report())
     }
 

@@ -9,7 +9,7 @@ use quorate_server::view::{
     self,
     bucket_size::{SizeView, measure_bucket},
     cluster::{BucketView, BucketsView},
-    text_formats::{format_duration, format_size, parse_duration, parse_size},
+    text_formats::{format_duration, format_size, parse_duration, parse_size, parse_ttl},
 };
 use quorate_wire::{
     BucketInfo, BucketOptions, ErrorCode, Mode, StagedChange, UnderReplicated,
@@ -145,9 +145,9 @@ pub(crate) struct BucketSettingsArgs {
     /// Enable the change feed with this retention period, such as 24h; 0s disables it.
     #[arg(long, value_parser = parse_duration)]
     feed: Option<Duration>,
-    /// Default time to live; 0s means no expiry.
-    #[arg(long, value_parser = parse_duration)]
-    ttl: Option<Duration>,
+    /// Default time to live, for example 1h, or `never`.
+    #[arg(long, value_parser = parse_ttl)]
+    ttl: Option<u64>,
     /// Maximum size of a value, for example 1MiB.
     #[arg(long, value_parser = parse_size)]
     value_bytes_max: Option<u32>,
@@ -162,7 +162,6 @@ pub(crate) struct BucketSettingsArgs {
 
 impl From<&BucketSettingsArgs> for BucketOptions {
     fn from(settings: &BucketSettingsArgs) -> Self {
-        let ttl = settings.ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
         Self {
             n: settings.n,
             placement: settings.placement.clone(),
@@ -176,7 +175,7 @@ impl From<&BucketSettingsArgs> for BucketOptions {
             feed_ms: settings.feed.map(|retention| {
                 u64::try_from(retention.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)
             }),
-            ttl_ms: ttl,
+            ttl_ms: settings.ttl,
             value_bytes_max: settings.value_bytes_max,
             siblings_warn: settings.siblings_warn,
             siblings_max: settings.siblings_max,

@@ -4,7 +4,7 @@ use quorate_client::Client;
 use quorate_server::view::{data::ExplainView, text_formats::format_value};
 use quorate_wire::{AgreementReport, Explanation, Name, RoundReport};
 
-use super::key_args::KeyArgs;
+use super::key_args::{KeyArgs, Target};
 use crate::cli::{
     failure::Failure,
     terminal::{
@@ -29,11 +29,13 @@ impl ExplainArgs {
         client: &Client,
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
-        let key = self.target.decode_key_and_sort(&self.encoding)?;
-        let reply = client.admin().explain_item(&self.target.bucket, &key.key, &key.sort).await?;
-        out.print(ExplainView::new(&self.target.bucket, &key, &reply), || {
-            format_explanation(&key, &reply)
-        })
+        let Target { bucket, name, has_sort } = self.target.decode(&self.encoding)?;
+        let reply = if has_sort {
+            client.admin().explain_item(bucket, &name.key, &name.sort).await?
+        } else {
+            client.admin().explain(bucket, &name.key).await?
+        };
+        out.print(ExplainView::new(bucket, &name, &reply), || format_explanation(&name, &reply))
     }
 }
 

@@ -82,8 +82,8 @@ pub(crate) struct FindByIndexArgs {
     /// returned.
     #[arg(allow_negative_numbers = true)]
     value: Option<OsString>,
-    /// List the keys that could not be fully indexed: a value is not JSON or exceeds 256 KiB, or
-    /// the field has the wrong type or more than 64 elements.
+    /// List the keys that could not be fully indexed: a value is not JSON, or the field has the
+    /// wrong type.
     #[arg(long, conflicts_with_all = ["value", "prefix", "from", "to"])]
     skipped: bool,
     #[command(flatten)]
@@ -101,7 +101,7 @@ impl CollectionItemsArgs {
         if !self.delete {
             return self
                 .query
-                .print_items_or_count(query, &QuerySource::Items(key.into()), out)
+                .print_items_or_count(query, &QuerySource::Items(key.into()), true, out)
                 .await;
         }
         self.query.reject_empty_bounds()?;
@@ -135,8 +135,9 @@ impl FindByIndexArgs {
         if self.skipped {
             query = query.unindexed();
         }
+        let is_sorted = client.admin().bucket(&self.bucket).await?.sorted;
         self.query
-            .print_items_or_count(query, &QuerySource::Index(self.index.clone()), out)
+            .print_items_or_count(query, &QuerySource::Index(self.index.clone()), is_sorted, out)
             .await?;
         if !self.skipped
             && out.format() == OutputFormat::Table
@@ -203,6 +204,7 @@ impl QueryArgs {
         &self,
         mut query: Query,
         source: &QuerySource,
+        is_sorted: bool,
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
         let limit = self.limit.unwrap_or(u64::MAX);
@@ -217,7 +219,7 @@ impl QueryArgs {
             if self.count {
                 progress.update_progress(count);
             } else {
-                print_page(source, &page.items, resume.as_deref(), out)?;
+                print_page(source, is_sorted, &page.items, resume.as_deref(), out)?;
             }
             match next.filter(|_| resume.is_none()) {
                 Some(next) => query = query.after(&next).limit(limit - count),
@@ -245,13 +247,14 @@ struct QueryItemJsonView<'a> {
 /// Prints a line for each item. `resume` is the cursor to continue from, if `--limit` was reached.
 fn print_page(
     source: &QuerySource,
+    is_sorted: bool,
     items: &[QueryItem],
     resume: Option<&str>,
     out: &mut CommandOutput,
 ) -> Result<(), Failure> {
     for (number, item) in (1..).zip(items) {
         let json = || QueryItemJsonView {
-            item: ItemView::new(source, item),
+            item: ItemView::new(source, item, is_sorted),
             cursor: resume.filter(|_| number == items.len()),
         };
         out.print_item(json, || format_item(source, item))?;

@@ -10,7 +10,7 @@ use quorate_server::view::{
 use quorate_wire::{ErrorCode, GetReply, Name};
 
 use super::{
-    key_args::KeyArgs,
+    key_args::{KeyArgs, Target},
     saved_contexts::{self, SavedContext, parse_context},
     text_output::{context_line, format_get_reply},
 };
@@ -58,8 +58,8 @@ pub(crate) struct GetArgs {
 }
 
 impl GetArgs {
-    async fn read(&self, client: &Client, key: &Name) -> Result<GetReply, Failure> {
-        let mut get = client.bucket(self.target.bucket.as_str()).get(&key.key).sort(&key.sort);
+    async fn read(&self, client: &Client, target: &Target<'_>) -> Result<GetReply, Failure> {
+        let mut get = target.get(client);
         if let Some(r) = self.r {
             get = get.r(r);
         }
@@ -72,16 +72,13 @@ impl GetArgs {
         let got = match self.wait {
             None => raw::get(get).await?,
             Some(wait) => {
-                let seen = self
-                    .unless
-                    .as_ref()
-                    .map(|text| parse_context(text, client, &self.target.bucket, key));
+                let seen = self.unless.as_ref().map(|text| parse_context(text, client, target));
                 let unchanged = || {
                     Failure::new(
                         ErrorCode::UnknownOutcome,
                         format!(
                             "key {} has not changed within the --wait time",
-                            format_key_and_sort(key)
+                            format_key_and_sort(&target.name)
                         ),
                     )
                 };
@@ -95,7 +92,7 @@ impl GetArgs {
             Some(context) => SavedContext::Complete(Context::from_bytes(context.clone())),
             None => SavedContext::KeyAbsent,
         };
-        saved_contexts::save_context(client, &self.target.bucket, key, &seen);
+        saved_contexts::save_context(client, target, &seen);
         Ok(got)
     }
 
@@ -105,11 +102,11 @@ impl GetArgs {
         client: &Client,
         out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
-        let bucket = &self.target.bucket;
-        let key = self.target.decode_key_and_sort(&self.encoding)?;
-        let got = self.read(client, &key).await?;
+        let target = &self.target.decode(&self.encoding)?;
+        let (bucket, key) = (target.bucket, &target.name);
+        let got = self.read(client, target).await?;
         if self.value {
-            let key = format_key_and_sort(&key);
+            let key = format_key_and_sort(key);
             return match got.siblings.as_slice() {
                 [] => {
                     let message = format!("there is no key {key} in bucket {bucket:?}");
@@ -135,8 +132,8 @@ impl GetArgs {
                 }
             };
         }
-        out.print(ReadView::new(bucket, &key, &got), || {
-            let mut lines = format_get_reply(bucket, &key, &got);
+        out.print(ReadView::new(bucket, key, &got), || {
+            let mut lines = format_get_reply(target, &got);
             lines.extend(got.context.iter().filter(|_| self.show_context).map(context_line));
             lines
         })?;
@@ -173,7 +170,8 @@ impl KeysArgs {
             left -= page.keys.len() as u64;
             for (key, sort) in page.keys.into_iter().zip(page.sorts) {
                 let name = Name { key, sort };
-                out.print_item(|| NameView::new(&name), || format_key_and_sort(&name))?;
+                let json = || NameView::from_listed(&name.key, &name.sort, bucket.sorted);
+                out.print_item(json, || format_key_and_sort(&name))?;
             }
             let Some(next) = page.next else { break };
             keys = keys.after(&next);

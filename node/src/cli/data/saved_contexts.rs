@@ -17,6 +17,7 @@ use quorate_client::{Client, Context};
 use quorate_server::view::text_formats::hex;
 use quorate_wire::{ErrorCode, Name};
 
+use super::key_args::Target;
 use crate::cli::{
     failure::Failure,
     files::{replace_file, state_dir},
@@ -29,7 +30,7 @@ const CONTEXT_FILE_BYTES_MAX: usize = 64 << 10;
 /// The saved result of the user's last read or write of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SavedContext {
-    /// The user saw all values that this causal context covers, so a write with it is safe.
+    /// The user saw or wrote all values that this causal context covers, so a write with it is safe.
     Complete(Context),
     /// The key did not exist.
     KeyAbsent,
@@ -38,9 +39,9 @@ pub(crate) enum SavedContext {
 }
 
 /// Saves a key's causal context for a later `--context last`.
-pub(crate) fn save_context(client: &Client, bucket: &str, key: &Name, seen: &SavedContext) {
+pub(super) fn save_context(client: &Client, target: &Target<'_>, seen: &SavedContext) {
     if let Some(dir) = state_dir() {
-        let name = key_hash(bucket, key);
+        let name = key_hash(target.bucket, &target.name);
         // Ignore errors: the command itself has succeeded, and `--context last` reports a missing
         // context.
         let _ = append_context_line(&dir.join("contexts"), client.cluster(), &name, seen);
@@ -48,11 +49,8 @@ pub(crate) fn save_context(client: &Client, bucket: &str, key: &Name, seen: &Sav
 }
 
 /// Returns a key's saved context, or `None` if the key did not exist. Fails if no usable context is saved.
-pub(crate) fn read_saved_context(
-    client: &Client,
-    bucket: &str,
-    key: &Name,
-) -> Result<Option<Context>, Failure> {
+fn read_saved_context(client: &Client, target: &Target<'_>) -> Result<Option<Context>, Failure> {
+    let (bucket, key) = (target.bucket, &target.name);
     let path = state_dir().map(|dir| dir.join("contexts"));
     let text = path.and_then(|path| fs::read_to_string(path).ok());
     let found = find_saved_context(
@@ -72,8 +70,7 @@ pub(crate) fn read_saved_context(
             format!("the saved context for key {shown} belongs to another cluster")
         }
     };
-    let sort =
-        (!key.sort.is_empty()).then(|| format!(" --sort {}", quote_shell_argument(&key.sort)));
+    let sort = target.has_sort.then(|| format!(" --sort {}", quote_shell_argument(&key.sort)));
     let bucket = quote_shell_argument(bucket.as_bytes());
     let key = quote_shell_argument(&key.key) + &sort.unwrap_or_default();
     let message = format!("{why}: read it first, with {} get {bucket} {key}", program_path());
@@ -179,11 +176,10 @@ fn keep_newest_line_per_key(text: &str, bytes_max: usize) -> String {
 pub(super) fn parse_context(
     text: &str,
     client: &Client,
-    bucket: &str,
-    key: &Name,
+    target: &Target<'_>,
 ) -> Result<Option<Context>, Failure> {
     if text == "last" {
-        return read_saved_context(client, bucket, key);
+        return read_saved_context(client, target);
     }
     let context = Context::from_text(text);
     context.map(Some).map_err(|error| Failure::new(ErrorCode::BadContext, error.to_string()))

@@ -3,26 +3,28 @@
 use bytes::Bytes;
 use quorate_client::Context;
 use quorate_server::view::text_formats::{format_value, hex, rfc3339};
-use quorate_wire::{GetReply, Name, Version, WriteReply, by_node::node_names};
+use quorate_wire::{GetReply, Version, WriteReply, by_node::node_names};
 
+use super::key_args::Target;
 use crate::cli::terminal::quoting::{format_field_conflicts, program_path, quote_shell_argument};
 
 /// Returns the two commands that read the siblings of a key and replace them with one value.
-fn sibling_resolution_commands(bucket: &str, name: &Name) -> [String; 2] {
+fn sibling_resolution_commands(target: &Target<'_>) -> [String; 2] {
+    let Target { bucket, name, has_sort } = target;
     let program = program_path();
     let bucket = quote_shell_argument(bucket.as_bytes());
     // Make the name usable as command-line arguments: use hex if it contains a NUL byte, and put `--`
     // before a key that begins with a dash.
     let is_hex = name.key.contains(&0) || name.sort.contains(&0);
     let shown = |bytes: &[u8]| {
-        if is_hex { hex(bytes) } else { quote_shell_argument(bytes) }
+        if is_hex && !bytes.is_empty() { hex(bytes) } else { quote_shell_argument(bytes) }
     };
     let (before, merged) = match name.key.first() {
         _ if is_hex => ("--hex ", "'<merged value in hex>'"),
         Some(b'-') => ("-- ", "'<merged value>'"),
         _ => ("", "'<merged value>'"),
     };
-    let sort = (!name.sort.is_empty()).then(|| format!("--sort {} ", shown(&name.sort)));
+    let sort = has_sort.then(|| format!("--sort {} ", shown(&name.sort)));
     let before = sort.unwrap_or_default() + before;
     let key = shown(&name.key);
     let last = "--context last";
@@ -44,7 +46,7 @@ pub(super) fn merged_document_of_reply(written: &WriteReply) -> Option<&Version>
     first.filter(|version| version.value.is_some() && version.op_id.iter().all(|byte| *byte == 0))
 }
 
-pub(super) fn format_write_reply(bucket: &str, key: &Name, written: &WriteReply) -> Vec<String> {
+pub(super) fn format_write_reply(target: &Target<'_>, written: &WriteReply) -> Vec<String> {
     let durable = match &node_names(&written.durable_on)[..] {
         [] => format!("in the memory of {}", node_names(&written.stored_on).join(", ")),
         nodes => format!("durable on {}", nodes.join(", ")),
@@ -59,7 +61,7 @@ pub(super) fn format_write_reply(bucket: &str, key: &Name, written: &WriteReply)
     let values = || written.siblings.iter().filter_map(|version| version.value.as_ref());
     let count = written.siblings.iter().filter(|v| !v.tombstone).count();
     // Concurrent adds of the same set member create empty siblings, which the user need not resolve.
-    let is_member = !key.sort.is_empty() && count > 1 && values().all(Bytes::is_empty);
+    let is_member = target.has_sort && count > 1 && values().all(Bytes::is_empty);
     if written.version.is_some() || is_member {
         return lines;
     }
@@ -71,14 +73,14 @@ pub(super) fn format_write_reply(bucket: &str, key: &Name, written: &WriteReply)
         } else {
             format!("    {count} siblings now: this write had not seen the others")
         });
-        let [get, put] = sibling_resolution_commands(bucket, key);
+        let [get, put] = sibling_resolution_commands(target);
         lines.push(format!("to resolve:  {get}"));
         lines.push(format!("             {put}"));
     }
     lines
 }
 
-pub(super) fn format_get_reply(bucket: &str, key: &Name, got: &GetReply) -> Vec<String> {
+pub(super) fn format_get_reply(target: &Target<'_>, got: &GetReply) -> Vec<String> {
     let responded = match got.fallbacks {
         0 => format!("{} of {} replicas responded", got.responded, got.contacted),
         some => format!(
@@ -97,10 +99,11 @@ pub(super) fn format_get_reply(bucket: &str, key: &Name, got: &GetReply) -> Vec<
         return lines;
     }
     if got.siblings.len() > 1 {
-        lines.push(format!("to resolve:  {}", sibling_resolution_commands(bucket, key)[1]));
+        lines.push(format!("to resolve:  {}", sibling_resolution_commands(target)[1]));
     } else if got.siblings.iter().any(|version| !version.conflicts.is_empty()) {
         lines.push(
-            "to resolve:  patch each conflicting field with the value that it should have"
+            "to resolve:  patch each conflicting field with the value that it should have, using \
+             --context last --resolve"
                 .to_owned(),
         );
     }
@@ -111,10 +114,6 @@ pub(super) fn format_sibling_values<'a>(
     siblings: impl Iterator<Item = &'a Version>,
 ) -> Vec<String> {
     let mut lines = Vec::new();
-    // Show the siblings in the order of their write times; the order of their version ids means
-    // nothing to people.
-    let mut siblings: Vec<&Version> = siblings.collect();
-    siblings.sort_by_key(|sibling| sibling.written_at_ms);
     for (number, sibling) in (1..).zip(siblings) {
         let value = format_value(sibling.value.as_deref().unwrap_or_default());
         let when = rfc3339(sibling.written_at_ms);

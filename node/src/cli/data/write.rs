@@ -2,38 +2,38 @@
 
 use std::{ffi::OsString, time::Duration};
 
-use quorate_client::{Client, Context, OpId, Put, Sites};
-use quorate_server::view::{data::WriteView, text_formats::parse_duration};
+use quorate_client::{Client, Put, Sites};
+use quorate_server::view::{data::WriteView, text_formats::parse_ttl};
 use quorate_wire::{ContentType, Name};
 
 use super::{
-    key_args::KeyArgs,
-    saved_contexts::{self, SavedContext, parse_context},
-    text_output::{context_line, format_sibling_values, format_write_reply},
-    write_options::{WriteOptions, send_with_op_id},
+    key_args::{KeyArgs, Target},
+    saved_contexts::parse_context,
+    text_output::format_write_reply,
+    write_options::{OperationArgs, WriteOptions, save_context},
 };
 use crate::cli::{
     failure::Failure,
     terminal::{
         input::{ArgumentEncoding, ValueSourceArgs},
-        output::{CommandOutput, OutputFormat, print_to_stderr},
+        output::CommandOutput,
     },
 };
 
 /// When a value expires.
 #[derive(Debug, clap::Args)]
 struct TtlArgs {
-    /// Time to live, for example 1h; 0s means no expiry. Defaults to the bucket's ttl.
-    #[arg(long, value_parser = parse_duration, allow_negative_numbers = true)]
-    ttl: Option<Duration>,
+    /// Time to live, for example 1h, or `never`. Defaults to the bucket's ttl.
+    #[arg(long, value_parser = parse_ttl, allow_negative_numbers = true)]
+    ttl: Option<u64>,
 }
 
 impl TtlArgs {
     fn apply_ttl(&self, put: Put) -> Put {
         match self.ttl {
             None => put,
-            Some(Duration::ZERO) => put.never_expires(),
-            Some(ttl) => put.ttl(ttl),
+            Some(0) => put.never_expires(),
+            Some(ms) => put.ttl(Duration::from_millis(ms)),
         }
     }
 }
@@ -68,14 +68,14 @@ impl PutArgs {
         client: &Client,
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
-        let bucket = self.target.bucket.as_str();
-        let key = &self.target.decode_key_and_sort(&self.source.encoding)?;
+        let target = &self.target.decode(&self.source.encoding)?;
+        let (bucket, key) = (target.bucket, &target.name);
         let put =
             client.bucket(bucket).put(&key.key, self.source.read_value(self.value.as_deref())?);
         let put = self.expiry.apply_ttl(put.content_type(self.content_type.clone()));
         let (put, seen) =
-            self.options.apply_to_write(put, |text| parse_context(text, client, bucket, key))?;
-        self.options.send_and_print(client, bucket, key, put, seen, out).await
+            self.options.apply_to_write(put, |text| parse_context(text, client, target))?;
+        self.options.send_and_print(client, target, put, seen, out).await
     }
 }
 
@@ -93,6 +93,10 @@ pub(crate) struct PatchArgs {
     options: WriteOptions,
     #[command(flatten)]
     expiry: TtlArgs,
+    /// With --context or --if-match, also replace the conflicts that you have read, in the fields
+    /// that the patch names.
+    #[arg(long)]
+    resolve: bool,
 }
 
 impl PatchArgs {
@@ -106,13 +110,22 @@ impl PatchArgs {
         client: &Client,
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
-        let bucket = self.target.bucket.as_str();
-        let key = &self.target.decode_key_and_sort(&self.source.encoding)?;
-        let patch =
+        let target = &self.target.decode(&self.source.encoding)?;
+        let (bucket, key) = (target.bucket, &target.name);
+        if self.resolve && !self.options.has_context() {
+            return Err(Failure::usage(
+                "--resolve needs the context of the read that listed the conflicts; nothing was applied. \
+                 Add --context last",
+            ));
+        }
+        let mut patch =
             client.bucket(bucket).patch(&key.key, self.source.read_value(self.value.as_deref())?);
-        let parse = |text: &str| parse_context(text, client, bucket, key);
+        if self.resolve {
+            patch = patch.resolve_conflicts();
+        }
+        let parse = |text: &str| parse_context(text, client, target);
         let (patch, seen) = self.options.apply_to_write(self.expiry.apply_ttl(patch), parse)?;
-        self.options.send_and_print(client, bucket, key, patch, seen, out).await
+        self.options.send_and_print(client, target, patch, seen, out).await
     }
 }
 
@@ -135,31 +148,23 @@ impl RenewTtlArgs {
         client: &Client,
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
-        let bucket = self.target.bucket.as_str();
-        let key = &self.target.decode_key_and_sort(&self.encoding)?;
+        let target = &self.target.decode(&self.encoding)?;
+        let (bucket, key) = (target.bucket, &target.name);
         let renew = self.expiry.apply_ttl(client.bucket(bucket).renew(&key.key));
-        let (renew, _) = (self.options)
-            .apply_to_write(renew, |text| parse_context(text, client, bucket, key))?;
-        let written = send_with_op_id(renew.sort(&key.sort), self.options.op_id, "").await?;
-        // In a siblings bucket the response includes the value. We print it, so its context is safe to save.
-        let seen = if written.unread_context.is_some() {
-            SavedContext::UnseenSiblings
-        } else {
-            SavedContext::Complete(Context::from_bytes(written.context.clone()))
-        };
-        saved_contexts::save_context(client, bucket, key, &seen);
-        out.print(WriteView::new(bucket, key, &written), || {
-            let mut lines = format_write_reply(bucket, key, &written);
-            let values = written.siblings.iter().filter(|version| version.value.is_some());
-            lines.splice(1..1, format_sibling_values(values));
-            lines.extend(self.options.show_context.then(|| context_line(&written.context)));
-            lines
-        })
+        let (renew, _) =
+            (self.options).apply_to_write(renew, |text| parse_context(text, client, target))?;
+        let written = self.options.operation.send(target.with_sort_key(renew), "").await?;
+        let values = written.siblings.iter().filter(|version| version.value.is_some());
+        // Only in a strong bucket does a renewal outdate the saved context.
+        if written.version.is_some() {
+            save_context(client, target, &written);
+        }
+        self.options.print(target, &written, values, out)
     }
 }
 
 /// Delete a key. Without --context or --blind, read the key first, and delete only the versions read;
-/// in a strong bucket, delete the current value.
+/// in a strong or document bucket, delete the current value. To delete a collection, use `items --delete`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DeleteArgs {
     #[command(flatten)]
@@ -168,8 +173,7 @@ pub(crate) struct DeleteArgs {
     encoding: ArgumentEncoding,
     #[command(flatten)]
     options: WriteOptions,
-    /// Write a tombstone without reading the key first. In siblings and counter buckets, this does
-    /// not remove existing values.
+    /// Delete without reading the key first. Siblings and counter buckets reject this.
     #[arg(long, conflicts_with_all = ["context", "if_match"])]
     blind: bool,
 }
@@ -180,19 +184,7 @@ impl DeleteArgs {
         client: &Client,
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
-        let key = self.target.decode_key_and_sort(&self.encoding)?;
-        self.options.delete(client, &self.target.bucket, &key, self.blind, out).await?;
-        // The user may have meant the whole collection. Unsorted buckets reject this query, so get no note.
-        let mut items = client.bucket(&self.target.bucket).items(&key.key).limit(1);
-        if key.sort.is_empty()
-            && out.format() == OutputFormat::Table
-            && items.next().await.is_some_and(|item| item.is_ok())
-        {
-            print_to_stderr(
-                "the key still has items with sort keys; use `items --delete` to delete them",
-            );
-        }
-        Ok(())
+        self.options.delete(client, &self.target.decode(&self.encoding)?, self.blind, out).await
     }
 }
 
@@ -213,14 +205,8 @@ pub(crate) struct IncrementArgs {
     /// Number of sites that must each reach the quorum, or `all`. Defaults to the local site only.
     #[arg(long)]
     sites: Option<Sites>,
-    /// Operation id (idempotency key), 32 hex digits. A write that is retried with the same id is
-    /// applied only once.
-    #[arg(long)]
-    op_id: Option<OpId>,
-    /// Mark this as the retry of an attempt with the same --op-id whose outcome was unknown.
-    /// Counter buckets need this flag to detect duplicates.
-    #[arg(long, requires = "op_id")]
-    retry: bool,
+    #[command(flatten)]
+    operation: OperationArgs,
 }
 
 impl IncrementArgs {
@@ -229,22 +215,19 @@ impl IncrementArgs {
         client: &Client,
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
-        let bucket = &self.target.bucket;
-        let key = &self.target.decode_key_and_sort(&self.encoding)?;
-        let mut write = client.bucket(bucket).increment(&key.key, self.by).sort(&key.sort);
+        let target = &self.target.decode(&self.encoding)?;
+        let (bucket, key) = (target.bucket, &target.name);
+        let mut write = target.with_sort_key(client.bucket(bucket).increment(&key.key, self.by));
         if let Some(w) = self.w {
             write = write.w(w);
         }
         if let Some(sites) = self.sites {
             write = write.sites(sites);
         }
-        if let Some(id) = self.op_id.filter(|_| self.retry) {
-            write = write.retry_of(id);
-        }
-        let written = send_with_op_id(write, self.op_id, " --retry").await?;
+        let written = self.operation.send(write, "").await?;
         out.print(WriteView::new(bucket, key, &written), || {
             let sum = written.number.iter().map(i64::to_string);
-            sum.chain(format_write_reply(bucket, key, &written)).collect()
+            sum.chain(format_write_reply(target, &written)).collect()
         })
     }
 }
@@ -259,10 +242,8 @@ pub(crate) struct AppendArgs {
     value: Option<OsString>,
     #[command(flatten)]
     source: ValueSourceArgs,
-    /// Operation id (idempotency key), 32 hex digits. A write that is retried with the same id is
-    /// applied only once.
-    #[arg(long)]
-    op_id: Option<OpId>,
+    #[command(flatten)]
+    operation: OperationArgs,
 }
 
 impl AppendArgs {
@@ -276,14 +257,12 @@ impl AppendArgs {
         client: &Client,
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
-        let bucket = &self.target.bucket;
-        let key = &self.target.decode_key_and_sort(&self.source.encoding)?;
+        let target = &self.target.decode(&self.source.encoding)?;
+        let (bucket, key) = (target.bucket, &target.name);
         let value = self.source.read_value(self.value.as_deref())?;
-        let write = client.bucket(bucket).append(&key.key, value).sort(&key.sort);
-        let written = send_with_op_id(write, self.op_id, "").await?;
-        out.print(WriteView::new(bucket, key, &written), || {
-            format_write_reply(bucket, key, &written)
-        })
+        let write = target.with_sort_key(client.bucket(bucket).append(&key.key, value));
+        let written = self.operation.send(write, "").await?;
+        out.print(WriteView::new(bucket, key, &written), || format_write_reply(target, &written))
     }
 }
 
@@ -305,11 +284,12 @@ pub(crate) struct SetMemberArgs {
 }
 
 impl SetMemberArgs {
-    fn decode_key_and_member(&self) -> Result<Name, Failure> {
-        Ok(Name::new(
+    fn decode_key_and_member(&self) -> Result<Target<'_>, Failure> {
+        let name = Name::new(
             self.encoding.decode_argument(&self.key)?,
             self.encoding.decode_argument(&self.member)?,
-        ))
+        );
+        Ok(Target { bucket: &self.bucket, name, has_sort: true })
     }
 
     pub(super) async fn add_set_member(
@@ -317,12 +297,11 @@ impl SetMemberArgs {
         client: &Client,
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
-        let bucket = self.bucket.as_str();
-        let key = &self.decode_key_and_member()?;
-        let add = client.bucket(bucket).add(&key.key, &key.sort);
+        let target = &self.decode_key_and_member()?;
+        let add = client.bucket(target.bucket).add(&target.name.key, &target.name.sort);
         let (add, seen) =
-            self.options.apply_to_write(add, |text| parse_context(text, client, bucket, key))?;
-        self.options.send_and_print(client, bucket, key, add, seen, out).await
+            self.options.apply_to_write(add, |text| parse_context(text, client, target))?;
+        self.options.send_and_print(client, target, add, seen, out).await
     }
 
     pub(super) async fn remove_set_member(
@@ -330,6 +309,6 @@ impl SetMemberArgs {
         client: &Client,
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
-        self.options.delete(client, &self.bucket, &self.decode_key_and_member()?, false, out).await
+        self.options.delete(client, &self.decode_key_and_member()?, false, out).await
     }
 }

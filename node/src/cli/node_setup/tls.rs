@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use quorate_server::view::text_formats::{parse_duration, rfc3339};
+use quorate_server::view::text_formats::{parse_duration, parse_ttl, rfc3339};
 use serde_json::json;
 
 use super::{
@@ -108,9 +108,9 @@ pub(crate) enum TlsCommand {
         ca: PathBuf,
         #[command(flatten)]
         user: CredentialUserArgs,
-        /// How long the token is valid, for example 30d; no expiry if not given.
-        #[arg(long, value_parser = parse_duration)]
-        expires: Option<Duration>,
+        /// How long the token is valid, for example 30d, or `never`.
+        #[arg(long, value_parser = parse_ttl, default_value = "never")]
+        expires: u64,
     },
 }
 
@@ -139,7 +139,8 @@ impl TlsCommand {
             Self::Rotate(step) => return step.run(format),
             Self::Secret(secret) => return secret.run(),
             Self::Token { ca, user, expires } => {
-                let until = expires.map(|wait| SystemTime::now() + wait);
+                let until =
+                    (expires > 0).then(|| SystemTime::now() + Duration::from_millis(expires));
                 let until = until.map(|until| until.duration_since(UNIX_EPOCH));
                 let until = until
                     .transpose()

@@ -207,7 +207,7 @@ fn full_file_system_accepts_deletes_and_recovers_without_restart(engine: &str) {
         io::copy(&mut io::repeat(1), &mut ballast).unwrap_err();
         // Repeat the delete, because a few more records fit in the last page of the write-ahead log.
         wait_until("even a delete is rejected", || {
-            dev.run(&words("delete default other --blind")).exit != 0
+            dev.run(&words("delete default other")).exit != 0
         });
         assert_eq!(dev.ok(&words("get default kept")).values(), ["v"]);
     }

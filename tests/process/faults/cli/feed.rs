@@ -28,7 +28,7 @@ fn feed_prints_snapshot_and_resumes_from_cursor_file() {
     fill(&dev, 2_500);
     dev.fails(2, "invalid_argument", &words("feed default"));
     dev.ok(&words("bucket set default --feed 1h"));
-    let follow = "feed default --until-current --cursor-file cursor";
+    let follow = "feed default --until-current --cursor-file cursor -- cat";
     assert_eq!(lines(&dev, follow), lines(&dev, "export default"));
     let mut parts = ["1/2", "2/2"]
         .map(|part| lines(&dev, &format!("feed default --until-current --part {part}")))
@@ -46,7 +46,7 @@ fn feed_prints_snapshot_and_resumes_from_cursor_file() {
     dev.node("start", 2);
 
     dev.ok(&words("bucket create other --feed 1h"));
-    dev.fails(2, "invalid_argument", &words("feed other --cursor-file cursor"));
+    dev.fails(2, "invalid_argument", &words("feed other --cursor-file cursor -- cat"));
     dev.ok(&words("bucket set default --feed 0s"));
     dev.ok(&words("bucket set default --feed 1h"));
     dev.fails(6, "resync", &words(follow));
@@ -57,11 +57,11 @@ fn feed_fails_over_from_partitioned_node_and_needs_majority() {
     let dev = DevCluster::start();
     dev.ok(&words("bucket set default --feed 1h"));
     dev.ok(&words("put default k value"));
-    let follow = "feed default --until-current --cursor-file cursor";
+    let follow = "feed default --until-current --cursor-file cursor -- cat";
     assert_eq!(lines(&dev, follow).len(), 1);
     dev.ok(&words("dev cut n3"));
     dev.retry(&words("put default after value"));
-    let from_cut_node = format!("{follow} --node {}", dev.address(3));
+    let from_cut_node = format!("--node {} {follow}", dev.address(3));
     assert!(format!("{:?}", lines(&dev, &from_cut_node)).contains("after"));
     dev.node("kill", 2);
     dev.node("kill", 3);

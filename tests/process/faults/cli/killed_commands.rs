@@ -135,7 +135,7 @@ fn killed_export_feed_and_maintenance_commands_can_be_rerun() {
     let mut expected = write_input(&dev, "siblings", 1, false);
     dev.ok(&words("import default in"));
     let took = time_command(&dev, "export default");
-    let feed = "feed default --cursor-file cursor --until-current";
+    let feed = "feed default --cursor-file cursor --until-current -- cat";
     let mut mirror = ValuesByKey::new();
     for line in ["export default", "repair --wait", "scrub --wait", "compact", "verify"] {
         kill_after(&dev, line, took.mul_f64(rng.random_range(0.2..1.5)));

@@ -204,8 +204,11 @@ fn cluster_restores_from_snapshots_taken_seconds_apart() {
     run("bucket create locks --mode strong");
     run("bucket create hits --mode counter");
     run("bucket create followed --feed 1h");
-    let follow =
-        || dev.output(&words("feed followed --until-current --cursor-file cursor")).status.code();
+    let follow = || {
+        dev.output(&words("feed followed --until-current --cursor-file cursor -- cat"))
+            .status
+            .code()
+    };
     run("increment hits k");
     for key in 0..10 {
         put(&dev, &format!("k{key}"), "before");

@@ -355,6 +355,11 @@ impl LineReader {
             }
             (LineFormat::Jsonl, None) => {
                 let record = parse_export_line(&line)?;
+                if record.siblings.iter().any(|sibling| sibling.expires_at_ms == Some(0)) {
+                    return Err(
+                        "expires_at_ms is 0; omit it for a value that never expires".to_owned()
+                    );
+                }
                 return Ok(ImportLine::from_record(number, record));
             }
             (LineFormat::Tsv | LineFormat::Csv, _) => {

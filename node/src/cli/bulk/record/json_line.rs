@@ -4,10 +4,10 @@
 //! {"key":"cart","siblings":[{"value":"milk"},{"value":"eggs","expires_at_ms":1798761600000}]}
 //! ```
 //!
-//! An item of a sorted bucket also has the field `sort`. Keys, sort keys and values that are not UTF-8 are in
-//! `key_base64`, `sort_base64` and `value_base64`. A line without siblings marks a deleted key, as in
-//! incremental backups. A sibling with a media type has `content_type`. A document may have `conflicts`, in
-//! the same format as in the response to a get.
+//! An item of a sorted bucket also has the field `sort`, which backups and older exports omit if it is empty.
+//! Keys, sort keys and values that are not UTF-8 are in `key_base64`, `sort_base64` and `value_base64`. A
+//! line without siblings marks a deleted key, as in incremental backups. A sibling with a media type has
+//! `content_type`. A document may have `conflicts`, in the same format as in the response to a get.
 
 use std::{fmt, marker::PhantomData, mem};
 
@@ -186,15 +186,20 @@ impl BulkRecord {
         Self { key, siblings }
     }
 
-    /// Returns the record as a line of JSON, without a newline.
+    /// Returns the record as a line of JSON, without a newline. Backups store the hash of this line.
     pub(crate) fn to_line(&self) -> Vec<u8> {
+        self.to_listed_line(false)
+    }
+
+    /// Like [`to_line`](Self::to_line), but an item of a sorted bucket has even an empty sort key.
+    pub(crate) fn to_listed_line(&self, is_sorted: bool) -> Vec<u8> {
         let siblings = self.siblings.iter().map(|sibling| SiblingJsonView {
             value: ValueView::new(&sibling.value),
             content_type: sibling.content_type.as_ref(),
             expires_at_ms: sibling.expires_at_ms,
         });
         let view = RecordJsonView {
-            key: NameView::new(&self.key),
+            key: NameView::from_listed(&self.key.key, &self.key.sort, is_sorted),
             siblings: siblings.collect(),
             conflicts: self.siblings.first().and_then(|first| ConflictsView::new(&first.conflicts)),
         };
