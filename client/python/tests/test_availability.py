@@ -127,7 +127,7 @@ def keys(dev: DevCluster) -> Keys:
         for bucket, by_replicas in keys.items():
             while len(by_replicas) < len(set(ring)):
                 key = uuid.uuid4().hex
-                explained = http.get(f"{dev.nodes[0]}/v1/explain/{bucket}/{key}")
+                explained = http.get(f"{dev.nodes[0]}/v1/explain/{bucket}/{key}?sort=")
                 by_replicas[ring[explained.json()["partition"]]] = key
     return keys
 
