@@ -96,7 +96,7 @@ impl ClusterClock {
 }
 
 #[expect(clippy::disallowed_methods, reason = "only the wall clock shows a suspend")]
-fn wall_clock() -> SystemTime {
+pub(crate) fn wall_clock() -> SystemTime {
     SystemTime::now()
 }
 

@@ -11,7 +11,7 @@ use std::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -38,7 +38,7 @@ use crate::{
     error::ConnectError,
     policy::{
         backpressure::{AdmissionQueue, OperationTimeout},
-        cluster_clock::ClusterClock,
+        cluster_clock::{ClusterClock, wall_clock},
         node_selection::{SelectionPolicy, splitmix64},
     },
     profile::Profile,
@@ -130,6 +130,7 @@ pub(crate) struct Pool {
     /// Held while one write fetches the cluster's time, so that concurrent writes share the result.
     pub(crate) clock_sync_lock: tokio::sync::Mutex<()>,
     writers: Mutex<OpIdAllocator>,
+    created_at: Instant,
     next_rng_seed: AtomicU64,
     tracker: TaskTracker,
     pub(crate) runtime: IoRuntime,
@@ -187,6 +188,7 @@ impl Pool {
             clock: ClusterClock::default(),
             clock_sync_lock: tokio::sync::Mutex::default(),
             writers: Mutex::default(),
+            created_at: Instant::now(),
             next_rng_seed: AtomicU64::new(seed_from_os_rng()?),
             tracker: TaskTracker::new(),
             runtime,
@@ -421,6 +423,8 @@ impl Pool {
                     tracker,
                     on_ring_update,
                 );
+                // This process may be a copy, which has had to open connections of its own.
+                self.lock_op_id_allocator().discard_idle_writers();
                 link.on_connected(connection.clone());
                 self.counters.connections_opened.add(1);
                 if epoch != 0 && epoch < opened.reply.ring_epoch {
@@ -633,14 +637,21 @@ impl Pool {
     /// Allocates the operation id of a new write from the [`OpIdAllocator`].
     pub(crate) fn allocate_write_op_id(&self) -> OpId {
         let date_ms = self.clock.time_ms(Instant::now());
-        let id = self
-            .lock_op_id_allocator()
-            .allocate_op_id(date_ms, || u64::from_le_bytes(random_bytes()));
+        let is_connected = self.any_connection().is_some()
+            || self.initial_contact_nodes().iter().any(|link| link.connection().is_some());
+        let mut writers = self.lock_op_id_allocator();
+        if !is_connected {
+            writers.discard_idle_writers();
+        }
+        let id = writers.allocate_op_id(date_ms, || u64::from_le_bytes(random_bytes()));
         OpId::from_bytes(id.to_be_bytes())
     }
 
     pub(crate) fn lock_op_id_allocator(&self) -> MutexGuard<'_, OpIdAllocator> {
-        self.writers.lock().unwrap_or_else(PoisonError::into_inner)
+        let mut writers = self.writers.lock().unwrap_or_else(PoisonError::into_inner);
+        let wall = wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default();
+        writers.set_clocks(self.created_at.elapsed(), wall);
+        writers
     }
 
     /// A new seed for random choices, different each time.

@@ -11,6 +11,11 @@
 //! ```
 //!
 //! The date is the cluster's time at the first attempt, in Unix milliseconds.
+//!
+//! Processes that were restored from one memory snapshot have the same idle writers. So a writer is reused
+//! only for a few seconds, and a client discards its writers when it has to connect again.
+
+use std::time::Duration;
 
 use crate::{ErrorBody, ErrorCode, Response};
 
@@ -20,6 +25,8 @@ const UUID_VERSION_7: u128 = 7 << 76 | 0b10 << 62;
 const UUID_VERSION_8: u128 = 8 << 76 | 0b10 << 62;
 /// The bits that all ids of one writer share.
 const WRITER_ID_MASK: u128 = (u64::MAX as u128) << 16;
+/// How long after its last write a writer is reused, by both the monotonic and the wall clock.
+const WRITER_IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// The decoded fields of an operation id. An id that is really a hash may match any variant by chance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,16 +68,38 @@ impl OpIdParts {
 /// Allocates operation ids from reusable writers. It grows to the peak number of concurrent writes.
 #[derive(Debug, Default)]
 pub struct OpIdAllocator {
-    /// The last id of each idle writer. The most recent one is used first, so that keys see few writers.
-    idle: Vec<u128>,
+    /// The last id of each idle writer, and when its write ended. The most recent one is used first, so that
+    /// keys see few writers.
+    idle: Vec<(u128, Clocks)>,
+    now: Clocks,
 }
 
+/// The monotonic and the wall clock, each since any fixed moment.
+type Clocks = [Duration; 2];
+
 impl OpIdAllocator {
+    /// Sets the present time, and discards the idle writers if even the most recent is too old. Call this
+    /// before each other method, unless the process cannot be copied, as in a simulation.
+    pub fn set_clocks(&mut self, monotonic: Duration, wall: Duration) {
+        self.now = [monotonic, wall];
+        let is_recent = |(now, ended): (&Duration, &Duration)| {
+            now.checked_sub(*ended).is_some_and(|idle| idle < WRITER_IDLE_MAX)
+        };
+        if self.idle.last().is_some_and(|(_, ended)| !self.now.iter().zip(ended).all(is_recent)) {
+            self.discard_idle_writers();
+        }
+    }
+
+    /// Makes the next writes use new writers.
+    pub fn discard_idle_writers(&mut self) {
+        self.idle.clear();
+    }
+
     /// Returns the id for a new write. `date_ms` is the cluster's time, or zero if that is unknown.
     /// `random` supplies the id of a new writer if no writer is idle.
     pub fn allocate_op_id(&mut self, date_ms: u64, random: impl FnOnce() -> u64) -> u128 {
         let undated = match self.idle.pop() {
-            Some(last) => (last + 1) & !(u128::MAX << TIMESTAMP_SHIFT),
+            Some((last, _)) => (last + 1) & !(u128::MAX << TIMESTAMP_SHIFT),
             None => u128::from(random()) << 16 & !UUID_VERSION_VARIANT_MASK | UUID_VERSION_8,
         };
         u128::from(date_ms) << TIMESTAMP_SHIFT | undated
@@ -89,7 +118,7 @@ impl OpIdAllocator {
         };
         let has_numbers_left = (id + 1) & WRITER_ID_MASK == id & WRITER_ID_MASK;
         if is_definite && has_numbers_left {
-            self.idle.push(id);
+            self.idle.push((id, self.now));
         }
     }
 }
@@ -113,6 +142,21 @@ mod tests {
         }
         let fresh = OpIdParts::Sequenced { date_ms: 5, writer: 0x8000_8000_0000_0007, number: 0 };
         assert_eq!(OpIdParts::from_op_id(writers.allocate_op_id(5, || 7)), fresh);
+    }
+
+    #[test]
+    fn writer_is_reused_only_if_both_clocks_say_that_it_was_just_used() {
+        let seconds = Duration::from_secs;
+        for (monotonic, wall, is_reused) in
+            [(4, 104, true), (5, 100, false), (0, 105, false), (0, 99, false)]
+        {
+            let mut writers = OpIdAllocator::default();
+            writers.set_clocks(seconds(0), seconds(100));
+            let id = writers.allocate_op_id(1, || 1);
+            writers.release_op_id(id, Ok(&written(false)));
+            writers.set_clocks(seconds(monotonic), seconds(wall));
+            assert_eq!(writers.allocate_op_id(1, || 2) == id + 1, is_reused, "{monotonic} {wall}");
+        }
     }
 
     #[test]
