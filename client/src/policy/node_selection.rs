@@ -15,7 +15,7 @@
 //! has requests in the send buffer, up to a limit. Requests never wait for a batch to fill.
 //!
 //! A write goes to the first candidate, so that one node coordinates all writes of a key, unless
-//! the second one would be much faster.
+//! the second one would be much faster. That one would only forward a conditional write or a delete.
 
 use std::time::Duration;
 
@@ -53,8 +53,12 @@ pub(crate) struct Candidate {
 /// How to choose the node for a request among equally healthy candidates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SelectionPolicy {
-    /// The first candidate in the key's preference list.
+    /// The first candidate in the key's preference list, unless the second is much faster.
     First,
+    /// The first candidate, however busy it is.
+    FirstEvenIfBusy,
+    /// The first healthy replica, even if it is distant or not connected yet.
+    FirstReplica,
     /// Draw two random candidates, and take the one with the lower expected delay.
     LowestDelay,
     /// Prefer a fast node that already has unsent requests, so that this request shares their
@@ -137,6 +141,11 @@ pub(crate) fn pick_best_node(
 ) -> Option<usize> {
     let fastest = lowest_latency(candidates);
     let rank = |one: &Candidate| one.routing_rank(fastest);
+    if preference == SelectionPolicy::FirstReplica
+        && let Some(first) = candidates.iter().position(|one| rank(one) <= 1)
+    {
+        return Some(first);
+    }
     let best = candidates.iter().map(rank).min()?;
     let mut tied: SmallVec<usize, 4> =
         (0..candidates.len()).filter(|at| rank(&candidates[*at]) == best).collect();
@@ -150,6 +159,7 @@ pub(crate) fn pick_best_node(
             }
             _ => tied.first().copied(),
         },
+        SelectionPolicy::FirstEvenIfBusy | SelectionPolicy::FirstReplica => tied.first().copied(),
         SelectionPolicy::LowestDelay | SelectionPolicy::Batched => {
             let can_batch = |at: &usize| candidates[*at].can_join_send_batch(fastest);
             if preference == SelectionPolicy::Batched
@@ -231,6 +241,18 @@ mod tests {
     fn write_goes_to_second_replica_if_much_faster() {
         let busy = Candidate { in_flight: 9, ..replica() };
         assert_eq!(pick_counts(&[busy, replica()], SelectionPolicy::First), [0, 3000]);
+    }
+
+    #[test]
+    fn write_that_only_the_first_replica_coordinates_goes_to_it() {
+        let busy = Candidate { in_flight: 9, ..replica() };
+        assert_eq!(pick_counts(&[busy, replica()], SelectionPolicy::FirstEvenIfBusy), [3000, 0]);
+        let [down, untried] =
+            [LinkHealth::Down, LinkHealth::Untried].map(|it| with_health(busy, it));
+        assert_eq!(
+            pick_counts(&[down, untried, replica()], SelectionPolicy::FirstReplica),
+            [0, 3000, 0]
+        );
     }
 
     #[test]

@@ -29,7 +29,9 @@ use crate::{
     },
     routing::{connection_pool::Pool, lost_writes::Loss, routing_table::RoutingTarget},
 };
-use quorate_wire::{ErrorBody, ErrorCode, Frame, Limit, Request, Response, RingReply, WriteReply};
+use quorate_wire::{
+    Condition, ErrorBody, ErrorCode, Frame, Limit, Request, Response, RingReply, WriteReply,
+};
 
 /// An operation fails after this many errors that may be specific to the node that returned them.
 const NODE_SPECIFIC_ERRORS_MAX: u32 = 3;
@@ -316,7 +318,7 @@ impl RetryState<'_> {
         let preference = match self.idempotency {
             Idempotency::Read if is_get_put_or_delete(self.request) => SelectionPolicy::Batched,
             Idempotency::Read => SelectionPolicy::LowestDelay,
-            Idempotency::Idempotent | Idempotency::AtMostOnce => SelectionPolicy::First,
+            Idempotency::Idempotent | Idempotency::AtMostOnce => write_policy(self.request),
         };
         let choose = |tried: &[Arc<NodeLink>]| {
             self.pool.choose_node(route_for_request(self.request), preference, tried)
@@ -683,6 +685,19 @@ async fn race_hedged_attempts(
 /// involve all nodes do not: they wait for the slowest node.
 const fn is_get_put_or_delete(request: &Request) -> bool {
     matches!(request, Request::Get(_) | Request::Put(_) | Request::Delete(_))
+}
+
+/// Only a key's first replica checks conditions. Others forward such a write, but skip it in a batch.
+fn write_policy(request: &Request) -> SelectionPolicy {
+    if matches!(request, Request::WriteBatch(_)) {
+        SelectionPolicy::FirstReplica
+    } else if matches!(request, Request::Delete(_))
+        || matches!(request, Request::Put(put) if put.condition != Condition::None)
+    {
+        SelectionPolicy::FirstEvenIfBusy
+    } else {
+        SelectionPolicy::First
+    }
 }
 
 /// True for the requests that wait for a change, and that their callers repeat.

@@ -125,7 +125,8 @@ impl BatchWriter<'_> {
                 let mut nodes = ring
                     .preference_list(self.client.site(), Partition(partition), self.bucket.n)
                     .to_vec();
-                nodes.sort_unstable();
+                // Only the first replica applies a conditional write as part of a batch.
+                nodes.get_mut(1..).unwrap_or_default().sort_unstable();
                 nodes
             })
             .collect();
