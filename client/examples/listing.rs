@@ -14,11 +14,10 @@ async fn main() -> Result<()> {
 
     // `if_absent` keeps a second run of this example from adding siblings to the same keys.
     let puts = (0..1_500).map(|n| bucket.put(format!("user/{n}"), "new").if_absent());
-    for result in puts.collect::<Batch<_>>().await {
-        match result {
-            Err(error) if error.code() != ErrorCode::Conflict => return Err(error),
-            _ => {}
-        }
+    if let Err(batch) = puts.collect::<Batch<_>>().await
+        && batch.errors().any(|error| error.code() != ErrorCode::Conflict)
+    {
+        return Err(batch.into());
     }
 
     // The stream fetches a page at a time, so it needs little memory for any number of keys.

@@ -241,7 +241,7 @@ impl Admin {
 
     /// Returns where a key lives, and which versions each replica and fallback holds.
     pub async fn explain(&self, bucket: &str, key: impl AsRef<[u8]>) -> Result<Explanation> {
-        self.explain_item(bucket, key, []).await
+        self.explain_record(bucket, key.as_ref(), None).await
     }
 
     /// As [`explain`](Self::explain), for an item of a sorted bucket.
@@ -251,10 +251,19 @@ impl Admin {
         key: impl AsRef<[u8]>,
         sort: impl AsRef<[u8]>,
     ) -> Result<Explanation> {
+        self.explain_record(bucket, key.as_ref(), Some(sort.as_ref())).await
+    }
+
+    async fn explain_record(
+        &self,
+        bucket: &str,
+        key: &[u8],
+        sort: Option<&[u8]>,
+    ) -> Result<Explanation> {
         let request = Request::Explain(ExplainRequest {
             bucket: bucket.to_owned(),
-            key: Bytes::copy_from_slice(key.as_ref()),
-            sort: Some(Bytes::copy_from_slice(sort.as_ref())),
+            key: Bytes::copy_from_slice(key),
+            sort: sort.map(Bytes::copy_from_slice),
             timeout_ms: 0,
         });
         send_request!(self, request, Idempotency::Read, Response::Explained(explanation) => explanation)

@@ -9,4 +9,5 @@ pub(crate) mod ops;
 pub(crate) mod session;
 pub(crate) mod sibling;
 pub(crate) mod typed;
+pub(crate) mod unknown_fields;
 pub(crate) mod values;

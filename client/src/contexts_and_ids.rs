@@ -3,7 +3,12 @@
 //! A context identifies the versions of a key that a read has seen. It is opaque to clients; only nodes can
 //! decode it.
 
-use std::{fmt, str::FromStr};
+use std::{
+    fmt,
+    hash::{Hash, Hasher},
+    str::FromStr,
+    sync::Arc,
+};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
@@ -13,6 +18,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 /// replaces exactly those versions. A context is valid in any process and on any node. Serde
 /// writes it as its [text](Self::to_text).
 ///
+/// The context of a typed read or put also holds on to the encoded value, so that the next
+/// [typed put](crate::TypedBucket::put) can keep its unknown fields without a read. The text omits the value.
+///
 /// ```no_run
 /// # use quorate_client::*;
 /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -21,20 +29,40 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Clone, PartialEq, Eq, Hash)]
-pub struct Context(Bytes);
+#[derive(Clone, Eq)]
+pub struct Context {
+    bytes: Bytes,
+    /// The values that the context covers, if they are at hand.
+    pub(crate) values: Option<Arc<[Bytes]>>,
+}
+
+impl PartialEq for Context {
+    fn eq(&self, other: &Self) -> bool {
+        self.bytes == other.bytes
+    }
+}
+
+impl Hash for Context {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.bytes.hash(state);
+    }
+}
 
 impl Context {
     /// Wraps the bytes from [`as_bytes`](Self::as_bytes).
     #[must_use]
     pub const fn from_bytes(bytes: Bytes) -> Self {
-        Self(bytes)
+        Self { bytes, values: None }
+    }
+
+    pub(crate) fn covering(self, values: impl IntoIterator<Item = Bytes>) -> Self {
+        Self { values: Some(values.into_iter().collect()), ..self }
     }
 
     /// Returns the context as bytes.
     #[must_use]
     pub const fn as_bytes(&self) -> &Bytes {
-        &self.0
+        &self.bytes
     }
 
     /// The context as text without blanks or quotes, for command lines and JSON.
@@ -47,7 +75,7 @@ impl Context {
     /// ```
     #[must_use]
     pub fn to_text(&self) -> String {
-        URL_SAFE_NO_PAD.encode(&self.0)
+        URL_SAFE_NO_PAD.encode(&self.bytes)
     }
 
     /// Parses the text of [`to_text`](Self::to_text).
@@ -57,7 +85,7 @@ impl Context {
     /// If the text is not base64url. Only a node can tell whether the bytes are a context.
     pub fn from_text(text: &str) -> Result<Self, TextError> {
         match URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')) {
-            Ok(bytes) => Ok(Self(bytes.into())),
+            Ok(bytes) => Ok(Self::from_bytes(bytes.into())),
             Err(_) => Err(TextError::Context),
         }
     }
@@ -65,7 +93,7 @@ impl Context {
 
 impl fmt::Debug for Context {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Context({} bytes)", self.0.len())
+        write!(f, "Context({} bytes)", self.bytes.len())
     }
 }
 

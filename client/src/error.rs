@@ -84,6 +84,8 @@ struct Details {
     key_and_sort: Option<(Bytes, Bytes)>,
     source: Option<Arc<dyn std::error::Error + Send + Sync>>,
     unresolved: Option<UnresolvedWrite>,
+    /// True for a batch of which some writes may have been applied.
+    is_partly_applied: bool,
 }
 
 /// A write with an unknown outcome, as it was sent.
@@ -137,7 +139,8 @@ impl Error {
     /// with the same operation id.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
-        if self.code() == ErrorCode::UnknownOutcome {
+        let is_partly_applied = self.details.as_ref().is_some_and(|it| it.is_partly_applied);
+        if self.code() == ErrorCode::UnknownOutcome || is_partly_applied {
             Outcome::Unknown
         } else {
             Outcome::NotApplied
@@ -164,8 +167,8 @@ impl Error {
         }
     }
 
-    /// Returns the id with which the failed write can be repeated. `None` for an update, or a delete
-    /// that reads first: a repeat would read again, and send a different write.
+    /// Returns the id with which the failed write can be repeated. `None` for an update, or a write
+    /// that depends on its own read: a repeat would read again, and send a different write.
     #[must_use]
     pub const fn op_id(&self) -> Option<OpId> {
         self.op_id
@@ -211,6 +214,11 @@ impl Error {
 
     pub(crate) fn with_source(mut self, source: BoxError) -> Self {
         self.details.get_or_insert_default().source = Some(source.into());
+        self
+    }
+
+    pub(crate) fn partly_applied(mut self, is_partly_applied: bool) -> Self {
+        self.details.get_or_insert_default().is_partly_applied = is_partly_applied;
         self
     }
 

@@ -52,6 +52,8 @@
 //! # }
 //! ```
 //!
+//! Such a put keeps [the fields that its type does not know](TypedBucket#unknown-fields), as an update does.
+//!
 //! A [`Session`] keeps the contexts for you. Its reads show its own writes, whatever `r` and `w` are.
 //!
 //! # Waiting, feeds and locks
@@ -170,7 +172,7 @@ pub use crate::{
         document_enums::Whole,
         format::Codec,
         ops::{
-            batch::{Batch, Mixed, Operation, Reply},
+            batch::{Batch, BatchError, Mixed, Operation, Reply},
             feed::{Change, Feed, FeedPage, Sink},
             get::{Get, Got, WaitingGet},
             list_keys::{KeyPage, Keys},

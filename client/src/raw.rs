@@ -81,7 +81,7 @@ pub fn with_bulk_load_guard(client: &Client, bulk_load: &BulkLoad) -> Client {
 }
 
 /// Sends a put or a delete, and returns the node's raw reply.
-pub async fn write<Kind>(write: Write<Kind>) -> Result<WriteReply> {
+pub async fn write<Kind>(mut write: Write<Kind>) -> Result<WriteReply> {
     Ok(write.send_raw().await?.0)
 }
 
@@ -95,8 +95,8 @@ pub async fn write_many<Kind>(writes: Vec<Write<Kind>>) -> Vec<Result<WriteReply
     send_concurrently(writes, usize::MAX, write).await
 }
 
-/// Sends puts as one [batch](WriteBatchRequest) to a replica of the first key, and returns their outcomes in
-/// order. Each put needs an operation id. A batch that may have been applied is not retried.
+/// Sends puts as one [batch](WriteBatchRequest) to the first replica of the first key, and returns their
+/// outcomes in order. Each put needs an operation id. A batch that may have been applied is not retried.
 pub async fn write_batch(
     client: &Client,
     bucket: &str,

@@ -7,13 +7,14 @@ use std::{
 };
 
 use quorate_client::{
-    Batch, Client, Error, ErrorCode, Reply, Resolved, Retry, Sibling, TypedBucket, Update, Whole,
+    Batch, BatchError, Client, Context, Error, ErrorCode, Outcome, Reply, Resolved, Retry, Sibling,
+    TypedBucket, Update, Whole,
     admin::{BucketSettings, Mode},
 };
 use quorate_harness::WAIT_MAX;
 use quorate_test::TestCluster;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::{task::JoinSet, time::timeout};
 
 /// Starts a cluster that has a bucket of each mode that can hold JSON, named after its mode.
@@ -265,7 +266,7 @@ async fn scans_and_queries_return_typed_values_by_page() {
     let numbers = sorted.json::<u8>();
     // With w = 1, the replicas may still disagree during the scan.
     let puts = (0..30).map(|n| numbers.put(format!("k{}", n % 3), n).sort([n]).w(1));
-    assert!(puts.collect::<Batch<_>>().await.iter().all(Result::is_ok));
+    puts.collect::<Batch<_>>().await.unwrap();
     let (mut scan, mut found) = (numbers.scan().r(3).limit(7), Vec::new());
     loop {
         let page = scan.page().await.unwrap();
@@ -287,13 +288,13 @@ async fn scans_and_queries_return_typed_values_by_page() {
     let strong = client.bucket("strong");
     strong.put("read", "1").await.unwrap();
     let mixed = Batch::new().with(strong.put("a", "2")).with(strong.delete("b"));
-    let replies = mixed.with(strong.get("read")).await;
-    let [Ok(Reply::Written(_)), Ok(Reply::Written(_)), Ok(Reply::Got(got))] = &replies[..] else {
+    let replies = mixed.with(strong.get("read")).await.unwrap();
+    let [Reply::Written(_), Reply::Written(_), Reply::Got(got)] = &replies[..] else {
         panic!("{replies:?}");
     };
     assert_eq!(got.value().unwrap().unwrap(), "1");
     let twice = Batch::new().with(strong.put("a", "3")).with(strong.delete("a")).await;
-    assert!(twice.iter().all(Result::is_err));
+    assert_eq!(twice.unwrap_err().errors().count(), 2);
 }
 
 #[tokio::test]
@@ -309,4 +310,273 @@ async fn try_acquire_tells_a_held_lock_from_an_unreachable_majority() {
     let token = held.token();
     held.release().await.unwrap();
     assert!(lock(&client).try_acquire().await.unwrap().unwrap().token() > token);
+}
+
+#[tokio::test]
+async fn updates_through_different_nodes_are_exact_on_a_healthy_cluster() {
+    let (cluster, client) = start(3).await;
+    for mode in ["siblings", "document"] {
+        let count = |client: Client| async move {
+            let counts = client.bucket(mode).json::<BTreeMap<String, u32>>();
+            for _ in 0..10 {
+                let update = counts.update("k", |old| {
+                    Update::Put([("n".to_owned(), old.map_or(1, |old| old["n"] + 1))].into())
+                });
+                update.timeout(WAIT_MAX).await.unwrap();
+            }
+        };
+        tokio::join!(count(cluster.client_via(&["n1"])), count(cluster.client_via(&["n2"])));
+        assert_eq!(stored(&client, mode, "k").await, json!({"n": 20}), "{mode}");
+    }
+}
+
+/// The type of an old release, which knows neither `pinned` nor `due`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Note {
+    #[serde(alias = "body")]
+    text: String,
+    checks: Vec<Check>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Check {
+    what: String,
+}
+
+const NEW_NOTE: &str = r#"{"body":"old","checks":[{"what":"milk","due":1}],"pinned":true}"#;
+
+fn edited(note: Option<Note>) -> Note {
+    let mut checks = note.unwrap().checks;
+    checks.push(Check { what: "eggs".to_owned() });
+    Note { text: "new".to_owned(), checks }
+}
+
+fn edited_new_note() -> Value {
+    json!({"text": "new", "checks": [{"what": "milk", "due": 1}, {"what": "eggs"}], "pinned": true})
+}
+
+async fn stored(client: &Client, bucket: &str, key: &str) -> Value {
+    client.bucket(bucket).json().get(key).await.unwrap().value.unwrap()
+}
+
+fn through_text(context: Option<&Context>) -> Option<Context> {
+    serde_json::from_str(&serde_json::to_string(&context).unwrap()).unwrap()
+}
+
+#[tokio::test]
+async fn every_read_modify_write_keeps_unknown_fields() {
+    let (_cluster, client) = start(1).await;
+    for mode in ["siblings", "strong", "document"] {
+        let notes = client.bucket(mode).json::<Note>();
+        let ways = ["update", "context", "form", "if_match", "batch", "twice", "session"];
+        for way in ways.into_iter().chain((mode == "strong").then_some("version")) {
+            notes.untyped().put(way, NEW_NOTE).await.unwrap();
+            let notes =
+                if way == "session" { notes.in_session(&client.session()) } else { notes.clone() };
+            let read = notes.get(way).await.unwrap();
+            let (note, form) = (edited(read.value), through_text(read.context.as_ref()));
+            let put = notes.put(way, &note);
+            let requests = client.stats().requests;
+            match way {
+                "update" => drop(notes.update(way, |it| Update::Put(edited(it))).await.unwrap()),
+                "context" => drop(put.context(&read.context).await.unwrap()),
+                "form" => drop(put.context(&form).await.unwrap()),
+                "if_match" => drop(put.if_match(&form).await.unwrap()),
+                "batch" => drop(Batch::new().with(put.context(&form)).await.unwrap()),
+                "version" => drop(put.if_version(read.version.unwrap()).await.unwrap()),
+                "session" => drop(put.await.unwrap()),
+                _ => {
+                    let first = put.clone().context(&read.context).await.unwrap();
+                    put.context(first.context().unwrap()).await.unwrap();
+                }
+            }
+            let expected = if ["context", "session"].contains(&way) { 1 } else { 2 };
+            assert_eq!(client.stats().requests - requests, expected, "{mode} {way}");
+            assert_eq!(stored(&client, mode, way).await, edited_new_note(), "{mode} {way}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn form_keeps_the_unknown_fields_of_a_document_that_has_changed_meanwhile() {
+    let (cluster, client) = start(1).await;
+    let notes = client.bucket("document").json::<Note>();
+    notes.untyped().put("k", NEW_NOTE).await.unwrap();
+    let read = notes.get("k").await.unwrap();
+    notes.untyped().patch("k", r#"{"pinned":false}"#).await.unwrap();
+    cluster.lose_next_response("document");
+    let put = notes.put("k", edited(read.value)).context(&through_text(read.context.as_ref()));
+    let error = put.await.unwrap_err();
+    assert_eq!(error.retry(), Retry::Resolve, "another put might send another value");
+    assert_eq!(client.resolve(&error).await, Ok(Resolved::Applied));
+    let mut expected = edited_new_note();
+    expected["pinned"] = json!(false);
+    assert_eq!(stored(&client, "document", "k").await, expected);
+    assert!(notes.get("k").await.unwrap().conflicts.is_empty());
+}
+
+#[tokio::test]
+async fn write_that_would_lose_unknown_fields_fails_and_names_a_remedy() {
+    let (_cluster, client) = start(1).await;
+    let notes = client.bucket("document").json::<Note>();
+    notes.untyped().put("k", NEW_NOTE).await.unwrap();
+    let context = notes.get("k").await.unwrap().context;
+    let renamed = Note { checks: vec![Check { what: "tea".to_owned() }], ..Note::default() };
+    let merging = client.bucket("siblings").json::<Note>().merge_with(|_, newer| newer);
+    for value in [r#"{"pinned":true}"#, r#"{"pinned":false}"#] {
+        merging.untyped().put("k", value).await.unwrap();
+    }
+    for error in [
+        notes.update("k", |_| Update::Put(renamed.clone())).await.unwrap_err(),
+        notes.put("k", &renamed).context(&context).await.unwrap_err(),
+        notes.patch("k", &json!({"checks": []})).context(&context).await.unwrap_err(),
+        merging.update("k", |note| Update::Put(edited(note))).await.unwrap_err(),
+    ] {
+        assert_eq!(error.code(), ErrorCode::InvalidArgument);
+        assert!(error.to_string().contains("serde(flatten)"), "{error}");
+    }
+    assert_eq!(stored(&client, "document", "k").await.to_string().len(), NEW_NOTE.len());
+    assert_eq!(merging.untyped().get("k").await.unwrap().siblings.len(), 2);
+}
+
+#[tokio::test]
+async fn numbers_are_exact_or_their_write_fails() {
+    let (_cluster, client) = start(1).await;
+    let bucket = client.bucket("strong");
+    let thirds: Vec<f64> = (1..200).map(|n| f64::from(n).sqrt() / 3.0).collect();
+    bucket.json::<Vec<f64>>().put("k", &thirds).await.unwrap();
+    assert_eq!(bucket.json().get("k").await.unwrap().value, Some(thirds));
+
+    let prices = bucket.json::<BTreeMap<String, Option<f64>>>();
+    let price = |price| BTreeMap::from([("tea".to_owned(), price)]);
+    prices.put("prices", price(None)).await.unwrap();
+    for write in [
+        prices.put("prices", price(Some(f64::NAN))),
+        prices.patch("prices", &price(Some(f64::INFINITY))),
+    ] {
+        assert_eq!(write.await.unwrap_err().code(), ErrorCode::InvalidArgument);
+    }
+}
+
+#[tokio::test]
+async fn context_of_a_write_replaces_only_what_its_writer_has_seen() {
+    let (_cluster, client) = start(1).await;
+    let bucket = client.bucket("siblings");
+    let values = async |key| {
+        let got = bucket.get(key).await.unwrap();
+        got.siblings.into_iter().map(|sibling| sibling.value).collect::<Vec<_>>()
+    };
+    bucket.put("k", "other").await.unwrap();
+    let first = bucket.put("k", "first").await.unwrap();
+    let second = bucket.put("k", "second").context(first.context_for_next_write()).await.unwrap();
+    assert_eq!(values("k").await, ["other", "second"]);
+    let conflict = second.context().unwrap_err();
+    assert!(conflict.siblings.iter().map(|sibling| &sibling.value).eq(["other", "second"]));
+    bucket.put("k", "merged").context(&conflict.context).await.unwrap();
+    assert_eq!(values("k").await, ["merged"]);
+
+    let session = client.session();
+    for value in ["first", "second"] {
+        session.bucket("siblings").put("k", value).await.unwrap();
+    }
+    assert_eq!(values("k").await, ["merged", "second"]);
+
+    client.bucket("document").put("k", r#"{"other":1}"#).await.unwrap();
+    let documents = session.bucket("document");
+    documents.patch("k", r#"{"own":1}"#).await.unwrap();
+    documents.put("k", r#"{"own":2}"#).await.unwrap();
+    assert_eq!(stored(&client, "document", "k").await, json!({"other": 1, "own": 2}));
+    documents.delete("k").await.unwrap();
+    assert_eq!(documents.get("k").await.unwrap().siblings, []);
+}
+
+#[tokio::test]
+async fn conflicts_of_a_document_stay_until_a_patch_resolves_them() {
+    let (_cluster, client) = start(1).await;
+    let documents =
+        client.bucket("document").json::<BTreeMap<String, u32>>().in_session(&client.session());
+    let field = |n| BTreeMap::from([("n".to_owned(), n)]);
+    for n in [1, 2] {
+        documents.put("k", field(n)).context(None).await.unwrap();
+    }
+    documents.update("k", |_| Update::Put(field(3))).await.unwrap();
+    let read = documents.get("k").await.unwrap();
+    documents.put("k", field(4)).context(&read.context).await.unwrap();
+    assert_eq!(documents.get("k").await.unwrap().conflicts["/n"].len(), 1);
+    for write in [documents.put("k", field(5)), client.bucket("document").patch("k", "{}")] {
+        assert_eq!(write.resolve_conflicts().await.unwrap_err().code(), ErrorCode::InvalidArgument);
+    }
+    documents.patch("k", &field(5)).resolve_conflicts().await.unwrap();
+    let read = documents.get("k").await.unwrap();
+    assert_eq!((read.value, read.conflicts.len()), (Some(field(5)), 0));
+}
+
+#[tokio::test]
+async fn request_for_one_item_needs_its_sort_key() {
+    let (cluster, client) = start(1).await;
+    let settings = BucketSettings::new().sorted().mode(Mode::Strong);
+    let numbers = cluster.create_bucket("sorted", settings).await.unwrap().json::<u32>();
+    numbers.put("k", 1).sort("").await.unwrap();
+    for error in [
+        numbers.get("k").await.unwrap_err(),
+        numbers.put("k", 2).await.unwrap_err(),
+        numbers.delete("k").await.unwrap_err(),
+        numbers.update("k", add(1)).await.unwrap_err(),
+        numbers.watch("k").next().await.unwrap().unwrap_err(),
+        client.admin().explain("sorted", "k").await.unwrap_err(),
+    ] {
+        assert!(error.to_string().contains("sort key"), "{error}");
+    }
+    client.admin().explain_item("sorted", "k", "").await.unwrap();
+    assert_eq!(numbers.update("k", add(1)).sort("").await.unwrap(), Some(2));
+    assert_eq!(numbers.items("k").delete().await.unwrap(), 1);
+    numbers.untyped().lock("k").acquire().await.unwrap().release().await.unwrap();
+}
+
+#[tokio::test]
+async fn batch_with_a_failed_write_is_one_error_with_all_results() {
+    let (_cluster, client) = start(1).await;
+    let (bucket, missing) = (client.bucket("strong"), client.bucket("missing"));
+    let nothing = Error::from(missing.put_many([("a", "1"), ("b", "1")]).await.unwrap_err());
+    assert_eq!(
+        (nothing.code(), nothing.outcome()),
+        (ErrorCode::UnknownBucket, Outcome::NotApplied)
+    );
+
+    let writes =
+        [bucket.increment("a", 1), bucket.increment("a", 1), bucket.put("b", "1").if_exists()];
+    let partial = Error::from(Batch::from_iter(writes).await.unwrap_err());
+    assert_eq!((partial.code(), partial.retry()), (ErrorCode::Conflict, Retry::AfterReading));
+    let results = &partial.source().unwrap().downcast_ref::<BatchError>().unwrap().results;
+    assert!(results.iter().map(Result::is_ok).eq([true, true, false]));
+
+    for first in [bucket.put("c", "1"), bucket.append("c", "1"), bucket.increment("c", 1)] {
+        let unordered = Batch::from_iter([first, bucket.append("c", "2")]).await.unwrap_err();
+        assert_eq!(unordered.errors().count(), 2);
+    }
+}
+
+#[tokio::test]
+async fn session_put_of_a_strong_key_fails_if_it_has_changed_since_the_read() {
+    let (_cluster, client) = start(1).await;
+    let (other, session) = (client.bucket("strong"), client.session().bucket("strong"));
+    // The key is missing in the first round.
+    for _ in 0..2 {
+        session.get("k").await.unwrap();
+        other.put("k", "1").await.unwrap();
+        assert_eq!(session.put("k", "2").await.unwrap_err().code(), ErrorCode::Conflict);
+    }
+    session.get("k").await.unwrap();
+    for value in ["2", "3"] {
+        session.put("k", value).await.unwrap();
+    }
+    other.increment("k", 1).await.unwrap();
+    assert_eq!(session.increment("k", 1).await.unwrap().sum, Some(5));
+    other.increment("k", 1).await.unwrap();
+    session.delete("k").await.unwrap();
+    assert_eq!(other.get("k").await.unwrap().siblings, []);
+    for bucket in [&session, &other, &session] {
+        bucket.put("unread", "1").await.unwrap();
+    }
 }

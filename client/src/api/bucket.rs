@@ -75,8 +75,8 @@ impl Bucket {
     /// Writes a value. In a bucket with siblings, the value replaces only what its
     /// [`context`](crate::Write::context) covers; without a context it becomes one more sibling.
     ///
-    /// In a document bucket, a put with a context changes only the fields that differ from what was read.
-    /// Without one, it replaces the whole document.
+    /// In a document bucket, a put with a context changes only the fields that differ from what was read,
+    /// and keeps their [conflicts](crate::Got::conflicts). Without one, it replaces the whole document.
     ///
     /// ```no_run
     /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
@@ -109,7 +109,11 @@ impl Bucket {
 
     /// Deletes a key. With a causal context or a condition, it deletes the versions that they select.
     /// Otherwise it reads the key first, and deletes what it has read. A value that is written meanwhile
-    /// stays, unless the bucket keeps one value for each key. Deleting a missing key is not an error.
+    /// stays, unless the bucket keeps one value or document for each key. Deleting a missing key is not an
+    /// error.
+    ///
+    /// In a sorted bucket, this deletes one item, and needs its [sort key](crate::Write::sort). To delete a
+    /// collection, use [`items`](Self::items).
     ///
     /// ```no_run
     /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
@@ -171,7 +175,8 @@ impl Bucket {
         Feed::new(self.0.clone())
     }
 
-    /// Returns the lock with this key, in a strong bucket.
+    /// Returns the lock with this key, in a strong bucket. In a sorted one, it is the item with the empty
+    /// sort key.
     ///
     /// ```no_run
     /// # async fn report(token: u64) {}
@@ -210,7 +215,8 @@ impl Bucket {
     /// [`NotFound`](crate::ErrorCode::NotFound) if the key has no value.
     ///
     /// Renewal is atomic in a strong bucket. In a siblings bucket, a write with an earlier context still
-    /// replaces the value, and differing siblings must be merged first. Other bucket modes reject renewals.
+    /// replaces the value, and differing siblings must be merged first. Counter and last-write-wins buckets
+    /// reject renewals.
     pub fn renew(&self, key: impl AsRef<[u8]>) -> Put {
         // A session must not add its context, because the node would treat it as a precondition.
         let put = self.put(key, Bytes::new()).without_implicit_context();
@@ -223,8 +229,9 @@ impl Bucket {
     }
 
     /// Adds to a number in a counter or strong bucket. The value is a 64-bit signed integer as decimal text,
-    /// and a missing key counts as 0. A counter needs no majority, and wraps around on overflow. A strong
-    /// bucket returns the exact result of each increment, and rejects an overflow.
+    /// and a missing key counts as 0. An increment that would overflow is rejected. A strong bucket returns
+    /// the exact result of each increment. A counter needs no majority, so concurrent increments can take its
+    /// sum beyond 64 bits: a get then returns the exact text, which `json::<i128>()` decodes.
     ///
     /// ```no_run
     /// # async fn example(counters: quorate_client::Bucket) -> quorate_client::Result<()> {
@@ -303,14 +310,12 @@ impl Bucket {
         keys.into_iter().map(|key| self.get(key)).collect()
     }
 
-    /// Writes many keys without contexts, each with its own result. For other options, collect puts into
-    /// a [`Batch`].
+    /// Writes many keys without contexts, and fails with all results if any write does. For other options,
+    /// collect puts into a [`Batch`].
     ///
     /// ```no_run
     /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
-    /// for written in bucket.put_many([("anna", "1"), ("ben", "2")]).await {
-    ///     written?;
-    /// }
+    /// bucket.put_many([("anna", "1"), ("ben", "2")]).await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -322,8 +327,8 @@ impl Bucket {
         puts.collect()
     }
 
-    /// [Patches](Self::patch) many keys, each with its own result. For other options, collect patches into a
-    /// [`Batch`].
+    /// [Patches](Self::patch) many keys, and fails with all results if any patch does. For other options,
+    /// collect patches into a [`Batch`].
     pub fn patch_many(
         &self,
         items: impl IntoIterator<Item = (impl AsRef<[u8]>, impl IntoBytes)>,
@@ -332,8 +337,8 @@ impl Bucket {
         patches.collect()
     }
 
-    /// [Deletes](Self::delete) many keys, each with its own result. For other options, collect deletes into
-    /// a [`Batch`].
+    /// [Deletes](Self::delete) many keys, and fails with all results if any delete does. For other options,
+    /// collect deletes into a [`Batch`].
     pub fn delete_many(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Batch<Delete> {
         keys.into_iter().map(|key| self.delete(key)).collect()
     }

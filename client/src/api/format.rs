@@ -7,11 +7,19 @@ use quorate_wire::{ContentType, DecodeError, ErrorBody, ErrorCode};
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
-    api::{document_enums::find_enum_object, json_edit, sibling::Sibling},
+    api::{
+        document_enums::find_enum_object,
+        json_edit,
+        sibling::Sibling,
+        unknown_fields::{Defaults, Loss, Syntax, View, has_non_finite_float},
+    },
     error::{BoxError, Error, Result},
 };
 
 /// Converts values to bytes and back, for [`Bucket::with_codec`](crate::Bucket::with_codec).
+///
+/// A write stores exactly what `encode` returns. If the format has fields that a newer program may add, keep
+/// them in the decoded value.
 ///
 /// ```
 /// use quorate_client::{BoxError, Bucket, Codec, TypedBucket};
@@ -53,11 +61,21 @@ pub trait Codec<T>: Send + Sync + 'static {
     }
 }
 
-struct Json;
+/// Encodes JSON, and fails instead of writing `null` for a number.
+pub(crate) fn encode_json(value: &(impl Serialize + ?Sized)) -> Result<Vec<u8>, BoxError> {
+    let json = serde_json::to_vec(value)?;
+    if json.windows(4).any(|word| word == b"null") && has_non_finite_float(value) {
+        return Err("JSON has no NaN or infinity".into());
+    }
+    Ok(json)
+}
+
+#[derive(Default)]
+pub(crate) struct Json;
 
 impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
     fn encode(&self, value: &T) -> Result<Vec<u8>, BoxError> {
-        Ok(serde_json::to_vec(value)?)
+        encode_json(value)
     }
 
     fn decode(&self, bytes: &[u8]) -> Result<T, BoxError> {
@@ -69,6 +87,7 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
     }
 }
 
+#[derive(Default)]
 pub(crate) struct MessagePack;
 
 impl<T: Serialize + DeserializeOwned> Codec<T> for MessagePack {
@@ -88,6 +107,11 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for MessagePack {
     fn content_type(&self) -> Option<ContentType> {
         "application/vnd.msgpack".parse().ok()
     }
+}
+
+pub(crate) fn view_of<T, C: Codec<T> + Default>(syntax: Syntax) -> View {
+    let round_trip = |bytes: &[u8]| C::default().encode(&C::default().decode(bytes)?);
+    View { syntax, type_name: type_name::<T>(), round_trip }
 }
 
 /// Leaves the bytes as they are.
@@ -110,20 +134,21 @@ pub(crate) struct Format<T> {
     pub(crate) codec: Arc<dyn Codec<T>>,
     pub(crate) merge: Option<Arc<Merge<T>>>,
     /// Present for JSON, the only format whose fields the nodes can merge and patch.
-    pub(crate) json: Option<JsonFields<T>>,
+    pub(crate) json: Option<JsonFields>,
+    /// Present for the formats whose unknown fields the library can keep.
+    pub(crate) view: Option<View>,
 }
 
-/// The functions that work on single fields of a `T` in JSON.
-pub(crate) struct JsonFields<T> {
-    rewrite: fn(&[u8], &T) -> serde_json::Result<Vec<u8>>,
+/// The functions that work on single fields of a type in JSON.
+#[derive(Clone, Copy)]
+pub(crate) struct JsonFields {
     find_enum_object: fn(&[u8]) -> Option<String>,
     find_mistyped_field: fn(&[u8]) -> Option<serde_json::Error>,
 }
 
 impl<T> Clone for Format<T> {
     fn clone(&self) -> Self {
-        let json = self.json.as_ref().map(|json| JsonFields { ..*json });
-        Self { codec: self.codec.clone(), merge: self.merge.clone(), json }
+        Self { codec: self.codec.clone(), merge: self.merge.clone(), ..*self }
     }
 }
 
@@ -136,6 +161,36 @@ pub(crate) struct ValueName<'a> {
 }
 
 impl ValueName<'_> {
+    /// Returns the error for a write that would discard unknown fields. The code is `Conflict` if the key has
+    /// changed since it was read.
+    pub(crate) fn loss_error(self, view: View, loss: Loss, code: ErrorCode) -> Error {
+        let (reason, remedy) = match loss {
+            Loss::UnrecognisedElement => (
+                "it is unclear what became of the array element that has it",
+                "Leave the first field of each element as it is, and remove and add elements in separate \
+                 writes",
+            ),
+            Loss::DifferingSiblings => (
+                "its siblings differ in that data",
+                "Merge them with a program that knows all fields",
+            ),
+            Loss::PatchedArray => ("the patch replaces the array that has it", "Use an update"),
+            Loss::Clash => ("that data does not fit the new value", "Write it without a type"),
+            Loss::Undecodable => ("it no longer decodes", "Read it without a type"),
+        };
+        let problem = format!(
+            "has data that {} does not show, and that this write would discard: {reason}",
+            view.type_name
+        );
+        let advice = format!("{remedy}; or keep unknown fields in a map with #[serde(flatten)]");
+        let advice = if code == ErrorCode::Conflict {
+            "The key has changed since it was read, so read it again"
+        } else {
+            &advice
+        };
+        self.error(code, &problem, advice)
+    }
+
     fn error(self, code: ErrorCode, problem: &str, advice: &str) -> Error {
         let Self { bucket, key, sort } = self;
         let item = match sort {
@@ -151,34 +206,52 @@ impl ValueName<'_> {
 
 impl<T: 'static> Format<T> {
     pub(crate) fn new(codec: impl Codec<T>) -> Self {
-        Self { codec: Arc::new(codec), merge: None, json: None }
+        Self { codec: Arc::new(codec), merge: None, json: None, view: None }
     }
 
     pub(crate) fn json() -> Self
     where
         T: Serialize + DeserializeOwned,
     {
-        let rewrite = json_edit::rewrite_changed_fields;
         let json = JsonFields {
-            rewrite,
             find_enum_object: find_enum_object::<T>,
             find_mistyped_field: json_edit::find_mistyped_field::<T>,
         };
-        Self { json: Some(json), ..Self::new(Json) }
+        Self { json: Some(json), view: Some(view_of::<T, Json>(Syntax::Json)), ..Self::new(Json) }
     }
 
-    /// Encodes a value that is to replace `siblings`. In JSON, it keeps the unknown fields of a single
-    /// sibling.
-    pub(crate) fn encode(&self, value: &T, siblings: &[Sibling]) -> Result<Bytes> {
-        let encoded = match (&self.json, siblings) {
-            (Some(json), [only]) => (json.rewrite)(&only.value, value).map_err(BoxError::from),
-            _ => self.codec.encode(value),
-        };
-        let encoded = encoded.map_err(|source| unwritable("cannot be encoded", source))?;
-        // Such a value would fail every later read and update. For example, JSON encodes NaN as null.
+    pub(crate) fn message_pack() -> Self
+    where
+        T: Serialize + DeserializeOwned,
+    {
+        let view = view_of::<T, MessagePack>(Syntax::MessagePack);
+        Self { view: Some(view), ..Self::new(MessagePack) }
+    }
+
+    pub(crate) fn encode(&self, value: &T) -> Result<Bytes> {
+        let encoded =
+            self.codec.encode(value).map_err(|source| unwritable("cannot be encoded", source))?;
+        // Such a value would fail every later read and update.
         (self.codec.decode(&encoded))
             .map_err(|source| unwritable("could not be decoded again", source))?;
         Ok(encoded.into())
+    }
+
+    /// Encodes the result of an update, together with what `T` does not show of the siblings that it
+    /// replaces.
+    pub(crate) fn encode_update(
+        &self,
+        name: ValueName<'_>,
+        value: &T,
+        siblings: &[Sibling],
+    ) -> Result<Bytes> {
+        let encoded = self.encode(value)?;
+        let Some(view) = self.view else { return Ok(encoded) };
+        let stored: Vec<_> = siblings.iter().map(|sibling| sibling.value.clone()).collect();
+        let restored = view.restore(&stored, &encoded, Defaults::Omit);
+        restored
+            .map(Bytes::from)
+            .map_err(|loss| name.loss_error(view, loss, ErrorCode::InvalidArgument))
     }
 
     /// Returns the error for a JSON text that is not safe to merge by field, because it contains an enum.
@@ -210,13 +283,10 @@ impl<T: 'static> Format<T> {
         })
     }
 
-    /// Decodes all siblings, and merges them from the oldest to the newest. `None` if there are none.
+    /// Decodes all siblings, and merges them in their order. `None` if there are none.
     pub(crate) fn decode(&self, name: ValueName<'_>, siblings: &[Sibling]) -> Result<Option<T>> {
-        // The order is the same for every reader, so all get the same result even if `merge` depends on it.
-        let mut ordered: Vec<_> = siblings.iter().collect();
-        ordered.sort_by_key(|sibling| (sibling.written_at, sibling.op_id, &sibling.value));
         let mut merged = None;
-        for sibling in ordered {
+        for sibling in siblings {
             let newer = self.decode_sibling(name, sibling)?;
             merged = Some(match merged {
                 Some(older) => self.merge(name, older, newer)?,

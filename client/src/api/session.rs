@@ -26,6 +26,10 @@ use crate::{
 
 /// Default number of keys that a session remembers.
 const DEFAULT_TRACKED_KEYS_MAX: usize = 10_000;
+/// A session remembers a key's values up to this size. Larger ones cost a typed put another read.
+const REMEMBERED_VALUE_BYTES_MAX: usize = 1_024;
+/// Stands for a read that found no strong key, and so returned no context. Strong reads ignore contexts.
+pub(crate) const MISSING_STRONG_KEY: Context = Context::from_bytes(Bytes::new());
 
 /// Guarantees read-your-writes and monotonic reads.
 ///
@@ -36,9 +40,10 @@ const DEFAULT_TRACKED_KEYS_MAX: usize = 10_000;
 /// - *monotonic reads*: a get returns everything that an earlier get of the session returned, or
 ///   later versions that replaced it;
 /// - *writes follow reads*: a put replaces the values that the session has read or written, and no
-///   others. If a write finds a sibling that the session has not read, later puts replace nothing until
-///   the session reads the key. A [delete](crate::Bucket::delete) may also remove unread values. So may a
-///   [patch](crate::Bucket::patch); read its key again before a put.
+///   others. A [delete](crate::Bucket::delete) may also remove unread values, and so may a
+///   [patch](crate::Bucket::patch). Last-write-wins buckets are exempt. In a strong bucket, the put of a
+///   key that the session has read fails with [`Conflict`](ErrorCode::Conflict) if the key has changed since,
+///   and the put of any other key overwrites it.
 ///
 /// This is true for every r and w, even 1, and through failures and ring changes. A get that cannot
 /// guarantee it fails with [`Stale`](ErrorCode::Stale). With a sloppy quorum, a write may be stored only
@@ -199,6 +204,19 @@ impl Session {
     }
 }
 
+/// Returns a context with the values that it covers, if they are small. They are copied, because a slice
+/// would keep the whole response in memory.
+pub(crate) fn context_to_remember<'a>(
+    bytes: Bytes,
+    values: impl Iterator<Item = &'a Bytes> + Clone,
+) -> Context {
+    let context = Context::from_bytes(bytes);
+    if values.clone().map(Bytes::len).sum::<usize>() > REMEMBERED_VALUE_BYTES_MAX {
+        return context;
+    }
+    context.covering(values.map(|value| Bytes::copy_from_slice(value)))
+}
+
 /// Values that a session has read, but that the application has not received. Unless they are
 /// [marked as seen](Self::mark_seen), dropping this keeps the session's later puts from replacing them. That
 /// covers every way in which decoding can fail, including a panic.
@@ -254,19 +272,30 @@ impl PendingWriteGuard {
         }
     }
 
-    /// Records the acknowledgement of a write that was sent with the context `sent`. `unread` is true if
-    /// the key also has values of other writers.
+    /// Records the acknowledgement of a write that was sent with the context `sent`. `value` is the whole
+    /// value that it has stored, if any.
     pub(crate) fn record_write_ack(
         &self,
         sent: Option<&Context>,
         reply: &WriteReply,
-        unread: bool,
+        value: Option<&Bytes>,
     ) {
-        let context = reply.unread_context.as_ref().unwrap_or(&reply.context);
+        if reply.version.is_some() {
+            // A strong key has a single state, which matters only if the session has read the key.
+            self.session.lock_context_cache().forget_contexts(&self.key);
+            if self.context.is_none() {
+                return;
+            }
+        }
+        let own = reply.context_for_next_write();
+        let bytes = own.or(reply.unread_context.as_ref()).unwrap_or(&reply.context).clone();
         let observed = ObservedContext {
-            context: Context::from_bytes(context.clone()),
+            context: match value {
+                Some(value) => context_to_remember(bytes, [value].into_iter()),
+                None => Context::from_bytes(bytes),
+            },
             on_owners: reply.hinted == 0,
-            has_unread_values: unread || reply.unread_context.is_some(),
+            has_unread_values: own.is_none(),
         };
         self.session.lock_context_cache().record_write_ack(&self.key, sent, observed);
     }

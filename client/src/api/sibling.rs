@@ -66,6 +66,14 @@ impl Sibling {
     }
 }
 
+/// Returns the document in a node's response, if any: a single JSON object with an all-zero operation id.
+pub(crate) fn document_of(versions: &[Version]) -> Option<&Version> {
+    let [only] = versions else {
+        return None;
+    };
+    (only.op_id == [0_u8; 16][..] && only.value.as_ref()?.starts_with(b"{")).then_some(only)
+}
+
 /// Returns when the last of the siblings expires. `None` if one never does, or if there are none.
 pub(crate) fn latest_expiry(siblings: &[Sibling]) -> Option<SystemTime> {
     let ends: Option<Vec<_>> = siblings.iter().map(|sibling| sibling.expires_at).collect();
@@ -88,7 +96,7 @@ pub(crate) fn document_field_conflicts(siblings: &[Sibling]) -> &Conflicts {
 )]
 #[non_exhaustive]
 pub struct Conflict {
-    /// The values, in no meaningful order.
+    /// The values, oldest first.
     pub siblings: Vec<Sibling>,
     /// The causal context that covers all the siblings. A write with it replaces them.
     pub context: Option<Context>,

@@ -14,7 +14,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::{
     api::{
         bucket::Bucket,
-        format::{Codec, Format, MessagePack, ValueName, Verbatim, unwritable},
+        format::{Codec, Format, ValueName, Verbatim, encode_json, unwritable},
         ops::{
             batch::Batch,
             decoder::Decoder,
@@ -56,6 +56,24 @@ use crate::{
 ///   The error has the [key](Error::key), and the codec's error as its `source`.
 /// - [`Conflict`](crate::ErrorCode::Conflict) if the key has siblings and there is no
 ///   [merge function](Self::merge_with). Only the default mode, `siblings`, needs one.
+///
+/// # Unknown fields
+///
+/// In JSON and MessagePack, an update keeps the fields that `T` does not know, and the digits of unchanged
+/// numbers that `T` rounds. So does a put with a context or a version. An old release of an application
+/// therefore does not erase the data of a new one. Such data goes only with the field or element that holds
+/// it.
+///
+/// An element of an array is recognised if it is unchanged, or by its first string or number if that is
+/// unchanged and unique. So declare an element's id or name first. The write fails with
+/// [`InvalidArgument`](crate::ErrorCode::InvalidArgument) instead of guessing:
+///
+/// - if an element with unknown fields is gone and another is new, or if it is one of several equal elements
+///   of which some are gone;
+/// - if siblings have different values in an unknown field.
+///
+/// A struct avoids both if it keeps its unknown fields in a map with `#[serde(flatten)]`. To remove such
+/// fields, write through [`untyped`](Self::untyped).
 ///
 /// # Documents
 ///
@@ -116,10 +134,9 @@ impl Bucket {
     }
 
     /// Returns a handle that stores values of type `T` as MessagePack, with the names of their fields. A
-    /// value must be nested fewer than 32 levels deep. Unlike with JSON, an update erases the fields that `T`
-    /// does not know.
+    /// value must be nested fewer than 32 levels deep.
     pub fn msgpack<T: Serialize + DeserializeOwned + Send + 'static>(&self) -> TypedBucket<T> {
-        self.with_codec(MessagePack)
+        self.with_format(Format::message_pack())
     }
 
     /// Returns a handle that merges and updates values as plain bytes.
@@ -185,15 +202,18 @@ impl<T: Send + 'static> TypedBucket<T> {
         keys.into_iter().map(|key| self.get(key)).collect()
     }
 
-    /// Writes a value without reading the key, as [`Bucket::put`] does. In a bucket with siblings, **a put
+    /// Writes a value, as [`Bucket::put`] does. In a bucket with siblings, **a put
     /// without a [context](crate::Write::context) adds a sibling**, which reads merge with the old value. To
     /// replace the old value, use [`update`](Self::update).
     ///
+    /// With a context or a version, the put keeps [unknown fields](Self#unknown-fields). For that it reads
+    /// the key first, unless the context comes straight from a typed read or put.
+    ///
     /// The write fails with [`InvalidArgument`](crate::ErrorCode::InvalidArgument) if the value cannot be
-    /// encoded, or could not be decoded again.
+    /// encoded, as NaN in JSON, or could not be decoded again.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsValue<T>) -> Put {
-        let put = self.empty_put(key.as_ref());
-        match value.with_value(|value| self.format.encode(value, &[])) {
+        let put = self.empty_put(key.as_ref()).with_view(self.format.view);
+        match value.with_value(|value| self.format.encode(value)) {
             Ok(encoded) => {
                 let enum_error = self.format.reject_enum_object(&encoded);
                 put.with_value(encoded).rejected_in_documents(enum_error, &self.allows_enums)
@@ -202,7 +222,7 @@ impl<T: Send + 'static> TypedBucket<T> {
         }
     }
 
-    /// Writes many keys without contexts, each with its own result.
+    /// Writes many keys without contexts. If any write fails, so does the [batch](Batch).
     pub fn put_many(
         &self,
         items: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsValue<T>)>,
@@ -215,7 +235,9 @@ impl<T: Send + 'static> TypedBucket<T> {
     ///
     /// The write fails with [`InvalidArgument`](crate::ErrorCode::InvalidArgument) unless this handle is from
     /// [`Bucket::json`], if a value does not fit its field in `T`, or if it sets an enum that needs
-    /// [`Whole`](crate::Whole). Patch such a field with its wrapper: `json!({"power": Whole(power)})`.
+    /// [`Whole`](crate::Whole). Patch such a field with its wrapper: `json!({"power": Whole(power)})`. A
+    /// patch with a context also fails if it would replace an array with [unknown
+    /// fields](Self#unknown-fields).
     ///
     /// ```no_run
     /// # use quorate_client::*;
@@ -225,13 +247,13 @@ impl<T: Send + 'static> TypedBucket<T> {
     /// # }
     /// ```
     pub fn patch(&self, key: impl AsRef<[u8]>, fields: &(impl Serialize + ?Sized)) -> Put {
-        let patch = self.bucket.patch(key, Bytes::new());
-        match serde_json::to_vec(fields) {
+        let patch = self.bucket.patch(key, Bytes::new()).with_view(self.format.view);
+        match encode_json(fields) {
             _ if self.format.json.is_none() => patch.rejected(Some(Error::invalid_argument(
                 "only JSON values can be patched; nothing was applied. Use an update",
             ))),
             Ok(json) => patch.rejected(self.format.reject_patch(&json)).with_value(json.into()),
-            Err(source) => patch.rejected(Some(unwritable("cannot be encoded", source.into()))),
+            Err(source) => patch.rejected(Some(unwritable("cannot be encoded", source))),
         }
     }
 
@@ -244,8 +266,8 @@ impl<T: Send + 'static> TypedBucket<T> {
     /// stands for a missing key. If another client writes in between, the update begins again, so **`change`
     /// may run several times**, and should have no other effects.
     ///
-    /// In a strong bucket this is an exact compare-and-swap loop. [`UpdateBuilder`] describes the other
-    /// modes, the options and the errors.
+    /// This is a compare-and-swap loop. [`UpdateBuilder`] says when it is exact, and describes the options
+    /// and the errors.
     ///
     /// ```no_run
     /// # async fn example(names: quorate_client::TypedBucket<Vec<String>>) -> quorate_client::Result<()> {
@@ -345,7 +367,7 @@ impl<T: Send + 'static> TypedBucket<T> {
         Decoder::typed(move |name, got: Got| {
             Ok(Versioned {
                 value: format.decode(name, &got.siblings)?,
-                context: got.context,
+                context: got.context.map(|context| covering(context, &got.siblings)),
                 version: got.version,
                 expires_at: latest_expiry(&got.siblings),
                 conflicts: document_field_conflicts(&got.siblings).clone(),
@@ -359,10 +381,14 @@ impl<T: Send + 'static> TypedBucket<T> {
             let value = format.decode(name, &item.siblings)?.ok_or_else(|| {
                 Error::new(crate::ErrorCode::Internal, "a node listed an item without a value")
             })?;
-            let Item { key, sort, context, version, .. } = item;
-            Ok(Entry { key, sort, value, context, version })
+            let Item { key, sort, context, version, siblings } = item;
+            Ok(Entry { key, sort, value, context: covering(context, &siblings), version })
         })
     }
+}
+
+fn covering(context: Context, siblings: &[Sibling]) -> Context {
+    context.covering(siblings.iter().map(|sibling| sibling.value.clone()))
 }
 
 impl<T> Clone for TypedBucket<T> {

@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use quorate_client::{BoxError, Bucket, Client, ErrorCode, Retry, Update, admin::BucketSettings};
-use quorate_wire::{GetReply, Request, Response, Version, WriteRequest};
+use quorate_wire::{GetReply, OpIdParts, Request, Response, Version, WriteRequest};
 
 use super::{
     LONG_TIMEOUT, handler,
@@ -32,6 +32,7 @@ impl TwoSiblingsNode {
         let version =
             |value: &'static str| Version { value: Some(value.into()), ..Version::default() };
         let react = handler(move |_, request| match request {
+            Request::Get(get) if get.key == "hang up" => Reaction::HangUp,
             Request::Get(_) => Reaction::Respond(Response::Got(GetReply {
                 siblings: vec![version("1"), version("2")],
                 context: Some("both".into()),
@@ -94,6 +95,8 @@ async fn delete_without_context_reads_key_first() {
     assert_eq!(node.pop_write().unwrap().context, Some(Bytes::from("both")));
     delete.clone().blind().await.unwrap();
     assert_eq!(node.pop_write().unwrap().context, None);
+    delete.clone().blind().context(None).await.unwrap();
+    assert!(!node.pop_write().unwrap().blind, "a reader that saw nothing deletes nothing");
     // A retry of the delete would read again, and delete values that the first attempt had not seen.
     let again = delete.op_id(id).await.unwrap_err();
     assert_eq!((again.code(), node.pop_write()), (ErrorCode::InvalidArgument, None));
@@ -152,7 +155,7 @@ async fn operations_can_be_spawned_and_accept_maximum_timeout() {
     get.await.unwrap().unwrap();
     update.await.unwrap().unwrap();
     delete.await.unwrap().unwrap();
-    assert!(batch.await.unwrap()[0].is_ok());
+    batch.await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -179,7 +182,13 @@ async fn contradictory_write_conditions_are_rejected() {
     let node = TwoSiblingsNode::start().await;
     let context = node.bucket.get("k").await.unwrap().context;
     let put = node.bucket.put("k", "v");
-    for put in [put.clone().if_match(&context).context(None), put.if_absent().if_match(&context)] {
+    for put in [
+        put.clone().if_match(&context).context(None),
+        put.clone().context(None).if_match(&context),
+        put.clone().context(&context).if_match(None),
+        put.clone().if_exists().if_absent(),
+        put.if_absent().if_match(&context),
+    ] {
         let code = put.await.unwrap_err().code();
         assert_eq!((code, node.pop_write()), (ErrorCode::InvalidArgument, None));
     }
@@ -244,4 +253,19 @@ async fn closed_client_error_is_not_retryable() {
     node.client.clone().close().await;
     let error = node.bucket.put("k", "v").await.unwrap_err();
     assert_eq!((error.code(), error.retry()), (ErrorCode::Closed, Retry::Never));
+}
+
+#[tokio::test]
+async fn writer_is_not_reused_after_the_connection_was_lost() {
+    let node = TwoSiblingsNode::start().await;
+    let writer = async || {
+        let id = node.bucket.put("k", "v").await.unwrap().op_id;
+        match OpIdParts::from_op_id(u128::from_be_bytes(*id.as_bytes())) {
+            OpIdParts::Sequenced { writer, .. } => writer,
+            other @ (OpIdParts::UuidV7 { .. } | OpIdParts::Opaque) => panic!("{other:?}"),
+        }
+    };
+    let before = writer().await;
+    node.bucket.get("hang up").timeout(Duration::from_millis(500)).await.unwrap_err();
+    assert_ne!(writer().await, before);
 }

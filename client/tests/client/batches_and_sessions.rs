@@ -47,7 +47,7 @@ async fn batch_operations_succeed_or_fail_individually() {
     let [a, conflict, no_response, b] = puts;
     let no_response = no_response.timeout(SHORT_TIMEOUT);
     let puts = [a, conflict, no_response, b, bucket.put("named", "v").op_id(explicit_id)];
-    let many = Batch::from_iter(puts).concurrency(2).await;
+    let many = Batch::from_iter(puts).concurrency(2).await.unwrap_err().results;
     let outcomes: Vec<_> = many.iter().map(Result::is_ok).collect();
     assert_eq!(outcomes, [true, false, false, true, true]);
     let error = |at: usize| many[at].clone().unwrap_err();
@@ -80,7 +80,7 @@ async fn large_batch_returns_results_in_request_order() {
     let client = cluster.client(LONG_TIMEOUT).await;
     let items = (0..1000_u32).map(|n| (n.to_be_bytes(), n.to_string()));
     let written = client.bucket("b").put_many(items).await;
-    assert!(written.iter().all(Result::is_ok));
+    assert_eq!(written.unwrap().len(), 1000);
     let keys = (0..1000_u32).map(u32::to_be_bytes);
     let got = client.bucket("b").get_many(keys).concurrency(300).await;
     for (n, got) in got.into_iter().enumerate() {

@@ -28,6 +28,7 @@ fn start() -> (MockCluster, Receiver<WriteRequest>) {
             Response::Written(WriteReply {
                 siblings,
                 context: "written".into(),
+                own_context: Some("own".into()),
                 number: (write.update == UpdateKind::Patch).then_some(1),
                 ..WriteReply::default()
             })
@@ -55,7 +56,7 @@ async fn patch_sends_one_request_and_returns_merged_document() {
     assert!(written.context().is_err() && written.sum.is_none());
 
     let twice = bucket.patch_many([("k", "{}"), ("k", "{}")]).await;
-    assert!(twice.iter().all(Result::is_err) && writes.try_recv().is_err());
+    assert!(twice.unwrap_err().errors().count() == 2 && writes.try_recv().is_err());
 }
 
 #[tokio::test]
@@ -85,17 +86,18 @@ async fn only_put_without_session_or_context_option_overwrites_unread_fields() {
         (client.bucket("b").put("k", "{}"), false, false),
         (client.bucket("b").put("k", "{}").context(None), false, true),
         (session.put("k", r#"{"price": 1.10, "city": "Oslo"}"#), false, true),
-        // The previous put's response matched its value. This put's response has another writer's field.
         (session.put("k", r#"{"city":"Oslo"}"#), true, false),
-        (session.put("k", "{}"), false, true),
     ] {
         put.await.unwrap();
         let sent = writes.try_recv().unwrap();
         assert_eq!((sent.context.is_some(), sent.blind), (has_context, blind));
     }
     session.get("k").await.unwrap();
-    for write in [session.patch("k", "{}"), session.put("k", "{}")] {
+    for (write, context) in
+        [(session.patch("k", "{}"), None), (session.put("k", "{}"), Some("own".into()))]
+    {
         write.await.unwrap();
-        assert_eq!(writes.try_recv().unwrap().context, None);
+        let sent = writes.try_recv().unwrap();
+        assert_eq!((sent.context, sent.blind), (context, false));
     }
 }

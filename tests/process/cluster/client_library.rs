@@ -13,10 +13,7 @@ fn blocking_client_writes_reads_lists_and_deletes() {
     let client = blocking::Client::connect_with(builder).expect("connects");
     let bucket = client.bucket("default").json::<usize>();
     let items = (0..300).map(|n| (format!("k{n}"), n));
-    let written = client.wait(bucket.put_many(items));
-    for result in written {
-        result.unwrap();
-    }
+    client.wait(bucket.put_many(items)).unwrap();
     let got = client.wait(bucket.get_many((0..300).map(|n| format!("k{n}"))));
     for (n, got) in got.into_iter().enumerate() {
         assert_eq!(got.unwrap().value, Some(n));

@@ -12,7 +12,7 @@ use super::{CommonOpFields, decoder::Decoder, long_poll::poll_until_changed};
 use crate::{
     api::{
         format::ValueName,
-        session::UnseenValues,
+        session::{MISSING_STRONG_KEY, UnseenValues, context_to_remember},
         sibling::{Conflict, Sibling, document_field_conflicts},
     },
     contexts_and_ids::Context,
@@ -24,7 +24,8 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Got {
-    /// The live values: several if they were written concurrently, none if the key does not exist.
+    /// The live values, oldest first: several if they were written concurrently, none if the key does not
+    /// exist.
     pub siblings: Vec<Sibling>,
     /// The context for the next write of this key. A deleted key may have one too.
     pub context: Option<Context>,
@@ -71,8 +72,9 @@ impl Got {
         Ok(self.siblings.first().map(|sibling| &sibling.value))
     }
 
-    /// Returns the values of document fields that lost to a concurrent write. To resolve a conflict,
-    /// [patch](crate::Bucket::patch) the field with the value that you choose. Empty in other bucket modes.
+    /// Returns the values of document fields that lost to a concurrent write. They stay until a patch
+    /// [resolves](crate::Write::resolve_conflicts) them, or a write without a context overwrites their field.
+    /// Empty in other bucket modes.
     pub fn conflicts(&self) -> &Conflicts {
         document_field_conflicts(&self.siblings)
     }
@@ -150,7 +152,7 @@ impl<Out> Get<Out> {
         }))
     }
 
-    /// Reads the item with this sort key, in a sorted bucket.
+    /// Reads the item with this sort key, which may be empty. A sorted bucket requires one.
     pub fn sort(mut self, sort: impl AsRef<[u8]>) -> Self {
         self.request.sort = Some(Bytes::copy_from_slice(sort.as_ref()));
         self
@@ -223,12 +225,11 @@ impl<Out> Get<Out> {
             }
             result => result?,
         };
-        // Only keys of strong buckets have a `version`. Their reads are linearizable, so the session
-        // need not remember a context for them.
-        if reply.version.is_none() {
-            let context = reply.context.clone().map(Context::from_bytes);
-            session.record_read(&name, &sent, context.as_ref())?;
-        }
+        let values = reply.siblings.iter().filter_map(|version| version.value.as_ref());
+        let context = reply.context.clone().map(|bytes| context_to_remember(bytes, values));
+        // Only keys of strong buckets have a `version`.
+        let context = context.or_else(|| reply.version.map(|_| MISSING_STRONG_KEY));
+        session.record_read(&name, &sent, context.as_ref())?;
         Ok(reply)
     }
 }

@@ -113,7 +113,7 @@ impl Lock {
     }
 
     fn build_lease_put(&self) -> Put {
-        Put::put(self.scope.clone(), &self.key, self.holder.clone()).ttl(self.lease)
+        Put::put(self.scope.clone(), &self.key, self.holder.clone()).sort([]).ttl(self.lease)
     }
 
     /// Returns the time until which the lock is safely held, if its write was first sent at `sent`. The last
@@ -249,7 +249,7 @@ impl Lock {
     async fn wait_until_free(&self) -> Result<()> {
         let mut context = None;
         loop {
-            let waiting = Get::new(self.scope.clone(), &self.key).unless(&context);
+            let waiting = Get::new(self.scope.clone(), &self.key).sort([]).unless(&context);
             match waiting.wait(if context.is_none() { Duration::ZERO } else { self.lease }).await {
                 Ok(Some(got)) if !got.siblings.is_empty() => context = got.context,
                 Ok(None) if context.is_some() => {}
@@ -314,7 +314,7 @@ impl Lock {
     /// Deletes the key only if it still has `version`, because another client may hold the lock by now.
     async fn delete_if_version(&self, version: u64) -> Result<()> {
         retry_until_outcome_known(
-            Delete::delete(self.scope.clone(), &self.key).if_version(version),
+            Delete::delete(self.scope.clone(), &self.key).sort([]).if_version(version),
             None,
             IfUnavailable::Retry,
         )

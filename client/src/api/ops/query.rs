@@ -207,8 +207,8 @@ impl<Out: Send + 'static> Query<Out> {
         self
     }
 
-    /// Selects, instead of a range, the keys that could not be indexed: the value is not JSON or exceeds 256
-    /// KiB, or the field has the wrong type or over 64 elements. Other queries may miss these keys.
+    /// Selects, instead of a range, the keys that could not be indexed: the value is not JSON, or the field
+    /// or one of its elements has the wrong type.
     pub const fn unindexed(mut self) -> Self {
         self.request.range.skipped = true;
         self

@@ -43,12 +43,13 @@ type Change<'a, T, E> = dyn FnMut(Option<T>) -> Result<Update<T>, E> + Send + 'a
 /// [`try_update`](crate::TypedBucket::try_update). Awaiting it returns the value that it kept or wrote, or
 /// `None` if the key has none.
 ///
-/// Only a strong bucket detects every concurrent write. In a siblings bucket, two updates may both succeed,
-/// and the next read merges their results. In a document bucket, they merge field by field. With
-/// last-write-wins, one of them may be lost.
+/// An update detects every concurrent write in a strong bucket, and in other buckets while r + w > n and no
+/// node is down or silent. During a failure, two updates may both succeed. In a siblings bucket, the next
+/// read then merges their results. Documents merge field by field, and with last-write-wins, one of them is
+/// lost.
 ///
-/// A JSON value keeps the fields that its type does not know, so an old release of an application does not
-/// erase those of a new one. The exception is a value that was merged from several siblings.
+/// An update keeps [the fields that its type does not know](crate::TypedBucket#unknown-fields), and the
+/// [conflicts](crate::Got::conflicts) of a document.
 ///
 /// # Expiry
 ///
@@ -199,7 +200,8 @@ impl<'a, T: Send + 'static, E: From<Error>> UpdateBuilder<'a, T, E> {
                 (None, (!got.siblings.is_empty()).then(|| self.put.clone().without_value()))
             }
             Update::Put(value) => {
-                let encoded = self.format.encode(&value, &got.siblings)?;
+                let encoded =
+                    self.format.encode_update(self.get.value_name(), &value, &got.siblings)?;
                 (Some(value), self.put_if_changed(encoded, &got.siblings))
             }
         })
@@ -225,7 +227,7 @@ impl<'a, T: Send + 'static, E: From<Error>> UpdateBuilder<'a, T, E> {
     /// Returns the write that replaces `siblings`, still without its value.
     fn put_inheriting_metadata(&self, siblings: &[Sibling]) -> Put {
         let mut put = self.put.clone();
-        let Some(newest) = siblings.iter().max_by_key(|sibling| sibling.written_at) else {
+        let Some(newest) = siblings.last() else {
             return put;
         };
         if self.keeps_content_type && newest.content_type.is_some() {
@@ -256,8 +258,8 @@ async fn replace(write: Put, got: &Got, began: Instant, deadline: Instant) -> Re
     let result = write.clone().if_match(&got.context).timeout(left() / divisor).await;
     let is_unchecked = matches!(&result, Err(error) if error.code() == ErrorCode::Unavailable);
     if is_unchecked && got.version.is_none() && left() > began.elapsed() {
-        // Too few replicas are reachable to check `if_match`. Outside strong buckets that check only
-        // makes siblings rarer, so write without it.
+        // Too few replicas are reachable to check `if_match`. Outside strong buckets the context
+        // alone protects concurrent values, so write without the check.
         return write.timeout(left()).await.map(drop);
     }
     result.map(drop)

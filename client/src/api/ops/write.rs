@@ -1,8 +1,11 @@
 //! Puts and deletes of one key.
 
+mod read_first;
+
 use std::{
     fmt,
     marker::PhantomData,
+    mem,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -13,16 +16,17 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_wire::{
-    BucketRequest, Condition, ContentType, GetReply, Mode, Request, Response, Sites, UpdateKind,
-    Version, WriteBasis, WriteReply, WriteRequest, by_node::into_node_names,
+    BucketRequest, Condition, ContentType, Mode, Request, Response, Sites, UpdateKind, WriteBasis,
+    WriteReply, WriteRequest, by_node::into_node_names,
 };
 use tokio::time::Instant;
 
-use super::{CommonOpFields, get::Get, millis_ceil};
+use super::{CommonOpFields, millis_ceil};
 use crate::{
     api::{
-        json_edit,
-        sibling::{Conflict, Sibling},
+        session::MISSING_STRONG_KEY,
+        sibling::{Conflict, Sibling, document_of},
+        unknown_fields::View,
     },
     contexts_and_ids::{Context, OpId},
     error::{Error, Result, UnresolvedWrite},
@@ -59,31 +63,39 @@ pub struct Written {
     /// In strong buckets: the key's version after the write.
     pub version: Option<u64>,
     /// The new value after an [`increment`](crate::Bucket::increment). In a counter bucket this is one
-    /// replica's view, so two increments may return the same number.
+    /// replica's view, so two increments may return the same number, and `None` if it exceeds 64 bits.
     pub sum: Option<i64>,
-    /// `None` if the response omitted other writers' values because they were too large.
-    context: Option<Context>,
-    /// All siblings of the key if any comes from another write; otherwise empty.
-    conflicting: Vec<Sibling>,
+    /// Covers only what this writer has read or written.
+    own_context: Option<Context>,
+    /// Present if the key has anything that this writer has not seen.
+    unseen: Option<Box<Conflict>>,
     document: Option<Box<Sibling>>,
 }
 
 impl Written {
-    /// Returns the context for the next write of this key, which saves a read.
+    /// Returns a context for the next write of this key, which saves a read. It covers only what this writer
+    /// has read or written, so the values of other writers stay.
+    ///
+    /// Until an upgrade from release 0.6 is finalized, this is `None` for documents and counters, and if the
+    /// key has other values.
+    pub const fn context_for_next_write(&self) -> Option<&Context> {
+        self.own_context.as_ref()
+    }
+
+    /// Like [`context_for_next_write`](Self::context_for_next_write), for a caller that merges the values of
+    /// other writers at once.
     ///
     /// # Errors
     ///
-    /// If the key also has siblings from other writes. The error then holds the context together with
-    /// all siblings, so that the next write does not replace values that the caller has not read.
-    /// Likewise if the merged [document](Self::document) is not the value that was sent, as after a patch.
-    /// If those values were too large for the response, the error has neither siblings nor a context.
+    /// If the key also has siblings from other writes, or its [document](Self::document) has fields or
+    /// conflicts that this writer has not seen. The error holds all values, and a context that replaces them.
+    /// If they were too large for the response, it has neither.
     pub fn context(&self) -> Result<&Context, Conflict> {
-        if let Some(context) = &self.context
-            && self.conflicting.is_empty()
-        {
-            return Ok(context);
+        match (&self.unseen, &self.own_context) {
+            (None, Some(context)) => Ok(context),
+            (Some(conflict), _) => Err(Conflict::clone(conflict)),
+            (None, None) => Err(Conflict { siblings: Vec::new(), context: None }),
         }
-        Err(Conflict { siblings: self.conflicting.clone(), context: self.context.clone() })
     }
 
     /// Returns the document after the write, merged with the other writes known to the coordinator. `None` if
@@ -92,18 +104,24 @@ impl Written {
         self.document.as_deref()
     }
 
-    fn new(reply: WriteReply, op_id: OpId, value: Option<Bytes>) -> Self {
-        let mut conflicting = Vec::new();
+    /// `value` is what the write has sent.
+    fn new(reply: WriteReply, op_id: OpId, value: Option<&Bytes>) -> Self {
         let document =
-            merged_document(&reply).cloned().and_then(Sibling::from_version).map(Box::new);
-        if reply_has_other_values(&reply, op_id, value.as_ref()) {
+            document_of(&reply.siblings).cloned().and_then(Sibling::from_version).map(Box::new);
+        let own = reply.context_for_next_write().cloned();
+        let is_listed = reply.unread_context.is_none();
+        let unseen = (own.as_ref() != Some(&reply.context)).then(|| {
             // The reply omits the value that this write sent, so fill it in from the request.
-            let versions = reply.siblings.into_iter().map(|mut version| {
-                version.value = version.value.or_else(|| value.clone());
+            let versions = reply.siblings.into_iter().filter(|_| is_listed).map(|mut version| {
+                version.value = version.value.or_else(|| value.cloned());
                 version
             });
-            conflicting.extend(versions.filter_map(Sibling::from_version));
-        }
+            let siblings = versions.filter_map(Sibling::from_version).collect();
+            Box::new(Conflict {
+                siblings,
+                context: is_listed.then(|| Context::from_bytes(reply.context)),
+            })
+        });
         Self {
             durable_on: into_node_names(reply.durable_on),
             stored_on: into_node_names(reply.stored_on),
@@ -111,30 +129,11 @@ impl Written {
             op_id,
             version: reply.version,
             sum: reply.number.filter(|_| document.is_none()),
-            context: reply.unread_context.is_none().then(|| Context::from_bytes(reply.context)),
-            conflicting,
+            own_context: own.map(Context::from_bytes),
+            unseen,
             document,
         }
     }
-}
-
-/// Returns the merged document in a reply, if any: a single JSON object with an all-zero operation id.
-fn merged_document(reply: &WriteReply) -> Option<&Version> {
-    let [only] = &reply.siblings[..] else {
-        return None;
-    };
-    (only.op_id == [0_u8; 16][..] && only.value.as_ref()?.starts_with(b"{")).then_some(only)
-}
-
-/// True if the context of the reply covers anything besides the value that was `sent`.
-fn reply_has_other_values(reply: &WriteReply, op_id: OpId, sent: Option<&Bytes>) -> bool {
-    if let Some(merged) = merged_document(reply).and_then(|version| version.value.as_ref()) {
-        return !sent.is_some_and(|sent| json_edit::is_same_json(sent, merged));
-    }
-    let mut values = reply.siblings.iter().filter(|version| !version.tombstone);
-    reply.version.is_none()
-        && reply.number.is_none()
-        && values.any(|version| version.op_id != op_id.as_bytes()[..])
 }
 
 /// A [`Put`] or a [`Delete`]. Awaiting it sends the write, and returns [`Written`]. Each clone that is
@@ -146,7 +145,8 @@ fn reply_has_other_values(reply: &WriteReply, op_id: OpId, sent: Option<&Bytes>)
 /// other errors mean that it was not:
 ///
 /// - [`Unavailable`](crate::ErrorCode::Unavailable): too few nodes are reachable.
-/// - [`Conflict`](crate::ErrorCode::Conflict): a condition does not hold.
+/// - [`Conflict`](crate::ErrorCode::Conflict): a condition does not hold, or the context saw a document that
+///   has since been deleted or has expired.
 /// - [`TooManySiblings`](crate::ErrorCode::TooManySiblings): a write must merge the siblings first.
 /// - [`BadContext`](crate::ErrorCode::BadContext): the context is corrupt, or belongs to another key.
 /// - [`OpIdReused`](crate::ErrorCode::OpIdReused): another write of this key had the same id.
@@ -162,6 +162,12 @@ pub struct Write<Kind> {
     reads_first: bool,
     /// True if the caller has set the causal context, even to `None`. A session then does not add its own.
     has_own_context: bool,
+    /// False if the request depends on a read that the caller never sees, and so cannot be built again.
+    is_repeatable: bool,
+    /// For a typed value: how its type sees the values that it replaces.
+    view: Option<View>,
+    /// The values that the context covers, if they came with it.
+    replaced_values: Option<Arc<[Bytes]>>,
     /// Set by a builder call that cannot return its error.
     rejection: Option<Rejection>,
     kind: PhantomData<Kind>,
@@ -203,6 +209,11 @@ impl Put {
         self
     }
 
+    pub(crate) const fn with_view(mut self, view: Option<View>) -> Self {
+        self.view = view;
+        self
+    }
+
     /// Turns the put into a delete with the same key and quorums.
     pub(super) fn without_value(mut self) -> Self {
         self.request.value = None;
@@ -224,6 +235,28 @@ impl Put {
     pub(crate) const fn with_update_kind(mut self, update: UpdateKind) -> Self {
         self.request.update = update;
         self
+    }
+
+    /// Lets a patch of a document end the [conflicts](crate::Got::conflicts) of the fields that it names. The
+    /// patch needs the context of the read that has shown them, and conflicts that arose later stay.
+    ///
+    /// ```no_run
+    /// # async fn example(users: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// let got = users.get("anna").await?;
+    /// if got.conflicts().contains_key("/city") {
+    ///     users.patch("anna", r#"{"city":"Oslo"}"#).context(&got.context).resolve_conflicts().await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn resolve_conflicts(mut self) -> Self {
+        let is_patch = self.request.update == UpdateKind::Patch;
+        self.request.blind = true;
+        self.rejected((!is_patch).then(|| {
+            Error::invalid_argument(
+                "only a patch can resolve conflicts; nothing was applied. Patch the fields that have them",
+            )
+        }))
     }
 
     /// Stores a media type with the value, or with `None` no type. Reads return it, also over HTTP.
@@ -292,6 +325,9 @@ impl<Kind> Write<Kind> {
             scope,
             op_id: None,
             has_own_context: false,
+            is_repeatable: true,
+            view: None,
+            replaced_values: None,
             rejection: None,
             kind: PhantomData,
         }
@@ -315,7 +351,7 @@ impl<Kind> Write<Kind> {
         }))
     }
 
-    /// Writes the item with this sort key, in a sorted bucket. A sort key has at most 1,024 bytes.
+    /// Writes the item with this sort key, of 0 to 1,024 bytes. A sorted bucket requires one.
     pub fn sort(mut self, sort: impl AsRef<[u8]>) -> Self {
         self.request.sort = Some(Bytes::copy_from_slice(sort.as_ref()));
         self
@@ -324,11 +360,12 @@ impl<Kind> Write<Kind> {
     /// Replaces exactly the values that this context covers. Pass `&got.context` directly; `None` means that
     /// the read found no key. A last-write-wins bucket replaces the value regardless of the context, so use
     /// [`if_match`](Self::if_match) there. In a strong bucket, the context is a precondition, and `None`
-    /// requires that the key does not exist.
+    /// requires that the key does not exist. So it does for a delete, unless the bucket is last-write-wins.
     pub fn context<'a>(mut self, context: impl Into<Option<&'a Context>>) -> Self {
         let context = context.into();
         let conflict = self.request.condition == Condition::IfMatch;
         self.request.context = context.map(|context| context.as_bytes().clone());
+        self.replaced_values = context.and_then(|context| context.values.clone());
         self.request.basis = match context {
             None => Some(WriteBasis::MissingKey),
             Some(_) => self.request.basis.filter(|basis| *basis != WriteBasis::MissingKey),
@@ -346,9 +383,10 @@ impl<Kind> Write<Kind> {
     /// Writes only if the key has exactly the values that the context covers, and replaces them. With
     /// `None`, the key must have no value.
     ///
-    /// Conditions are atomic only in strong buckets; elsewhere, two racing writers may both succeed. A
-    /// rejected write was certainly not applied. To check a condition, the coordinator reads from more than n
-    /// - w replicas, so a lower w makes conditional writes *less* available.
+    /// Conditions are exact in strong buckets, and in others while r + w > n and no node is down or silent.
+    /// During a failure, two racing writers may both succeed there. A rejected write was certainly not
+    /// applied. To check a condition, the coordinator reads from more than n - w replicas, so a lower w makes
+    /// conditional writes *less* available.
     ///
     /// ```no_run
     /// # use quorate_client::*;
@@ -363,15 +401,26 @@ impl<Kind> Write<Kind> {
     /// # }
     /// ```
     pub fn if_match<'a>(self, context: impl Into<Option<&'a Context>>) -> Self {
-        let Some(context) = context.into() else {
-            return self.if_absent();
+        let context = context.into();
+        let earlier = self.request.context.as_ref();
+        let has_context = earlier.is_some() || self.request.basis == Some(WriteBasis::MissingKey);
+        let conflict = has_context && earlier != context.map(Context::as_bytes);
+        let write = match context {
+            Some(context) => self.context(context).with_condition(Condition::IfMatch),
+            None => self.if_absent(),
         };
-        self.context(context).with_condition(Condition::IfMatch)
+        write.rejected_if_conditions_conflict(conflict)
     }
 
-    /// Writes only if the key has no value. The check is atomic only in strong buckets.
+    /// Writes only if the key has no value. The check is as exact as that of [`if_match`](Self::if_match).
     pub fn if_absent(self) -> Self {
         self.with_condition(Condition::IfAbsent)
+    }
+
+    /// Writes only if the key has a value. The check is as exact as that of [`if_match`](Self::if_match). It
+    /// can be combined with a [context](Self::context), and with no other condition.
+    pub fn if_exists(self) -> Self {
+        Self { reads_first: self.reads_first, ..self.with_condition(Condition::IfExists) }
     }
 
     fn with_condition(mut self, condition: Condition) -> Self {
@@ -441,13 +490,18 @@ impl<Kind> Write<Kind> {
         self
     }
 
-    pub(super) async fn send(self) -> Result<Written> {
-        let value = self.request.value.clone();
+    pub(super) async fn send(mut self) -> Result<Written> {
         let (reply, op_id) = self.send_raw().await?;
-        Ok(Written::new(reply, op_id, value))
+        let value = self.request.value.take();
+        let mut written = Written::new(reply, op_id, value.as_ref());
+        if self.view.is_some() && self.request.update == UpdateKind::Set {
+            written.own_context = written.own_context.map(|context| context.covering(value));
+        }
+        Ok(written)
     }
 
-    pub(crate) async fn send_raw(mut self) -> Result<(WriteReply, OpId)> {
+    /// Afterwards, the request still has the value and the context that were sent.
+    pub(crate) async fn send_raw(&mut self) -> Result<(WriteReply, OpId)> {
         match self.rejection.take() {
             Some(Rejection::Always(error)) => return Err(error),
             Some(Rejection::InDocuments(error, is_other_mode)) => {
@@ -472,52 +526,75 @@ impl<Kind> Write<Kind> {
         }
         let begun = session.map(|session| session.track_pending_write(name(&self.request)));
         let session_write = begun.transpose()?;
-        // Patches omit the session's context, or they would conflict with writes since the session's last
-        // read.
+        // Only writes that replace a value need the session's context. With it, a patch or an increment could
+        // conflict with writes since the session's last read.
         let is_patch = self.request.update == UpdateKind::Patch;
-        if !self.has_own_context
-            && !is_patch
+        let resolves = is_patch && self.request.blind;
+        let takes_context = !self.has_own_context
+            && (self.request.update == UpdateKind::Set || resolves)
             && self.request.condition != Condition::IfAbsent
-            && let Some(session_write) = &session_write
-            && let Some(context) = &session_write.context_for_write(self.op_id)
-        {
-            self = self.context(context);
+            && self.request.if_version.is_none();
+        let session_context = (session_write.as_ref().filter(|_| takes_context))
+            .and_then(|session_write| session_write.context_for_write(self.op_id));
+        if let Some(context) = &session_context {
+            let is_missing = *context == MISSING_STRONG_KEY;
+            self.request.context = (!is_missing).then(|| context.as_bytes().clone());
+            self.request.basis = is_missing.then_some(WriteBasis::MissingKey);
+            self.replaced_values.clone_from(&context.values);
+            self.reads_first = false;
+        } else if resolves && !self.has_own_context {
+            return Err(Error::invalid_argument(
+                "resolve_conflicts needs the context of the read that has shown the conflicts; nothing was \
+                 applied",
+            ));
         }
         // Queue here: after taking the session's context, but before timestamping the operation id.
         let bytes = self.request.value.as_ref().map_or(0, Bytes::len);
         let _permit = self.scope.acquire_permit(bytes).await?;
-        if self.reads_first {
-            Box::pin(self.read_context_before_delete()).await?;
-        }
+        let result = if self.request.value.is_some() {
+            self.send_value(session_write.is_some()).await
+        } else {
+            Box::pin(self.send_delete(session_context.is_some())).await
+        };
+        let Some(session_write) = session_write else { return result };
         let sent = self.request.context.clone().map(Context::from_bytes);
-        let value = self.request.value.clone();
-        // A caller that has read nothing must not replace a document that was written meanwhile.
-        let has_read_nothing = sent.is_none() && (self.has_own_context || session_write.is_some());
-        self.request.blind |=
-            has_read_nothing && value.is_some() && self.request.update == UpdateKind::Set;
-        self.request.blind |=
-            has_read_nothing && self.has_own_context && self.request.update == UpdateKind::Patch;
-        let result = self.send_request().await;
-        if let (Some(session_write), Err(error)) = (&session_write, &result) {
-            // Remember the causal context under this operation id: if the caller repeats the failed
-            // write, it must send the same context.
-            session_write.context_for_write(error.op_id());
-            if error.code() == crate::ErrorCode::BadContext {
-                session_write.forget_rejected_context(sent.as_ref());
+        match &result {
+            Err(error) => {
+                // Remember the causal context under this operation id: if the caller repeats the failed
+                // write, it must send the same context.
+                session_write.context_for_write(error.op_id());
+                if error.code() == crate::ErrorCode::BadContext {
+                    session_write.forget_rejected_context(sent.as_ref());
+                }
+            }
+            Ok((reply, _)) => {
+                if is_patch {
+                    session_write.exclude_contexts_from_writes();
+                }
+                let is_whole = self.request.update == UpdateKind::Set;
+                let value = self.request.value.as_ref().filter(|_| is_whole);
+                session_write.record_write_ack(sent.as_ref(), reply, value);
             }
         }
-        let (reply, op_id) = result?;
-        if let Some(session_write) = session_write.filter(|_| reply.version.is_none()) {
-            if is_patch {
-                session_write.exclude_contexts_from_writes();
-            }
-            session_write.record_write_ack(
-                sent.as_ref(),
-                &reply,
-                reply_has_other_values(&reply, op_id, value.as_ref()),
-            );
+        result
+    }
+
+    async fn send_value(&mut self, is_in_session: bool) -> Result<(WriteReply, OpId)> {
+        let WriteRequest { context, if_version, update, .. } = &self.request;
+        let update = *update;
+        let (has_context, has_version) = (context.is_some(), if_version.is_some());
+        if let Some(view) = self.view.filter(|_| has_context || has_version) {
+            Box::pin(self.keep_unknown_fields(view)).await?;
         }
-        Ok((reply, op_id))
+        // A caller that has read nothing must not replace a document that was written meanwhile. With a
+        // context, `blind` would do the opposite.
+        self.request.blind |= !has_context
+            && (update == UpdateKind::Set && (self.has_own_context || is_in_session)
+                || update == UpdateKind::Patch && self.has_own_context);
+        let (value, context) = (self.request.value.clone(), self.request.context.clone());
+        let kept = WriteRequest { value, context, update, ..WriteRequest::default() };
+        let request = mem::replace(&mut self.request, kept);
+        self.send_request(request).await
     }
 
     async fn fetch_bucket_mode(&mut self) -> Result<Mode> {
@@ -532,48 +609,15 @@ impl<Kind> Write<Kind> {
         Ok(bucket.mode)
     }
 
-    /// Reads the key before the write. The time that the read takes is deducted from an explicit timeout.
-    async fn read_before_write(&mut self) -> Result<GetReply> {
-        let began = Instant::now();
-        let mut get = Get::new(self.scope.clone(), &self.request.key);
-        get.request.sort.clone_from(&self.request.sort);
-        get.request.sites = self.request.sites;
-        let reply = get.send_raw().await?;
-        drop(get.unseen_values(reply.context.clone().map(Context::from_bytes).as_ref()));
-        self.scope.deduct_time_since(began);
-        Ok(reply)
-    }
-
-    async fn read_context_before_delete(&mut self) -> Result<()> {
-        let read = self.read_before_write().await.map_err(Error::reword_read_error_for_delete)?;
-        if read.version.is_some() {
-            // A key in a strong bucket has a single value, so deleting it needs no causal context.
-            self.reads_first = false;
-            return Ok(());
-        }
-        if self.request.retry {
-            return Err(Error::invalid_argument(
-                "a delete with an operation id needs a context, because a retry could otherwise \
-                 delete a newer value; nothing was applied. Read the key, and pass the same \
-                 context to every attempt",
-            ));
-        }
-        self.request.context = read.context;
-        Ok(())
-    }
-
-    async fn send_request(mut self) -> Result<(WriteReply, OpId)> {
+    async fn send_request(&mut self, mut write: WriteRequest) -> Result<(WriteReply, OpId)> {
         let client = &self.scope.client;
-        self.request.op_id = self.op_id.map_or_default(OpId::to_bytes);
-        // A delete that read the key first cannot be repeated exactly: the caller never sees the
-        // causal context from that read.
-        let is_repeatable = !self.reads_first;
-        let mut request = if self.request.restore.is_some() {
-            Request::Restore(self.request)
-        } else if self.request.value.is_some() {
-            Request::Put(self.request)
+        write.op_id = self.op_id.map_or_default(OpId::to_bytes);
+        let mut request = if write.restore.is_some() {
+            Request::Restore(write)
+        } else if write.value.is_some() {
+            Request::Put(write)
         } else {
-            Request::Delete(self.request)
+            Request::Delete(write)
         };
         let (timeout, first_sent) = (self.scope.timeout, Instant::now());
         let (op_id, result) = match self.op_id {
@@ -589,7 +633,7 @@ impl<Kind> Write<Kind> {
             Ok(other) => unexpected_response_error(&other),
             Err(body) => body,
         };
-        let error = Error::from_failed_write(failure, is_repeatable.then_some(op_id));
+        let error = Error::from_failed_write(failure, self.is_repeatable.then_some(op_id));
         Err(error.with_unresolved_write(UnresolvedWrite { request, first_sent }))
     }
 }

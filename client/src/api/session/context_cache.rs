@@ -157,6 +157,12 @@ impl ContextCache {
         self.replace_contexts(name, &replaced, Some(observed));
     }
 
+    /// Forgets what the session has seen of a key, but not its writes in progress.
+    pub(crate) fn forget_contexts(&mut self, name: &BucketKey) {
+        let all = self.contexts_for_key(name);
+        self.replace_contexts(name, &all, None);
+    }
+
     pub(crate) fn forget(&mut self, name: &BucketKey) {
         self.keys.pop(name);
     }

@@ -80,7 +80,7 @@ async fn batch_shares_messages_and_fsyncs_with_per_key_results() {
     bucket.put("7", "7").w(3).await.unwrap();
     let before = costs();
     let puts: Batch<_> = keys().map(|key| bucket.put(&key, key.clone()).if_absent()).collect();
-    for (key, result) in puts.await.into_iter().enumerate() {
+    for (key, result) in puts.await.unwrap_err().results.into_iter().enumerate() {
         assert_eq!(
             result.err().map(|error| error.code()),
             (key == 7).then_some(ErrorCode::Conflict)

@@ -7,8 +7,8 @@ use std::{
 };
 
 use quorate_client::{
-    Batch, BoxError, Bucket, Client, Codec, ContentType, Context, Feed, Get, Got, LockGuard,
-    Outcome, Profile, Put, Result, Retry, Sibling, Update, Write, Written,
+    Batch, BatchError, BoxError, Bucket, Client, Codec, ContentType, Context, ErrorCode, Feed, Get,
+    Got, LockGuard, Outcome, Profile, Put, Result, Retry, Sibling, Update, Write, Written,
 };
 use quorate_harness::{WAIT_MAX, conformance_cases::StepArgs};
 use serde_json::{
@@ -119,7 +119,7 @@ async fn call_on_bucket(bucket: &Bucket, verb: &str, args: &StepArgs) -> Result<
     let write = match verb {
         "get" => return get(bucket, args).await.map(read_to_json),
         "wait" => {
-            let waiting = bucket.get(word(0)).unless(&None).wait(Duration::from_mins(1));
+            let waiting = get(bucket, args).unless(&None).wait(Duration::from_mins(1));
             return Ok(read_to_json(waiting.await?.unwrap()));
         }
         "update" => return update(bucket, args).await.map(|_| json!({})),
@@ -133,6 +133,31 @@ async fn call_on_bucket(bucket: &Bucket, verb: &str, args: &StepArgs) -> Result<
             });
             return edit.await.map(|_| json!({}));
         }
+        "tally" => {
+            let documents = bucket.json::<BTreeMap<String, u64>>();
+            for _ in 0..args.positional[1].as_u64().unwrap() {
+                let edit = documents.update(word(0), |document| {
+                    let mut document = document.unwrap_or_default();
+                    *document.entry("n".to_owned()).or_default() += 1;
+                    Update::Put(document)
+                });
+                edit.await?;
+            }
+            return Ok(json!({}));
+        }
+        "claim" => {
+            for number in 0..args.positional[1].as_u64().unwrap() {
+                match bucket.put(format!("{}{number}", word(0)), "v").if_absent().await {
+                    Err(error) if error.code() != ErrorCode::Conflict => return Err(error),
+                    _ => {}
+                }
+            }
+            return Ok(json!({}));
+        }
+        "counter" => {
+            let sum = bucket.json::<i128>().get(word(0)).await?.value;
+            return Ok(json!({ "sum": sum.unwrap_or(0).to_string() }));
+        }
         "delete" => {
             return with_options(bucket.delete(word(0)), args).await.map(write_to_json);
         }
@@ -140,16 +165,19 @@ async fn call_on_bucket(bucket: &Bucket, verb: &str, args: &StepArgs) -> Result<
             return Ok(batch_to_json(batch(args, |it| get(bucket, it)).await, read_to_json));
         }
         "put_many" | "patch_many" => {
-            return Ok(batch_to_json(batch(args, |it| put(bucket, verb, it)).await, write_to_json));
+            return Ok(writes_to_json(batch(args, |it| put(bucket, verb, it)).await));
         }
         "delete_many" => {
             let deletes =
                 batch(args, |it| with_options(bucket.delete(text(&it.positional[0])), it));
-            return Ok(batch_to_json(deletes.await, write_to_json));
+            return Ok(writes_to_json(deletes.await));
         }
         "put" | "patch" => put(bucket, verb, args),
         "add" => with_options(bucket.add(word(0), word(1)), args),
-        "increment" => with_options(bucket.increment(word(0), 1), args),
+        "increment" => {
+            let by = args.positional.get(1).map_or(1, |by| by.as_i64().unwrap());
+            with_put_options(bucket.increment(word(0), by), args)
+        }
         "renew" => with_options(with_ttl(bucket.renew(word(0)), &args.positional[1]), args),
         _ => panic!("there is no call {verb}"),
     };
@@ -174,12 +202,22 @@ fn get(bucket: &Bucket, args: &StepArgs) -> Get {
 }
 
 fn put(bucket: &Bucket, verb: &str, args: &StepArgs) -> Put {
-    let mut args = args.clone();
-    let mut put = if verb.starts_with("patch") {
-        bucket.patch(string_arg(&args, 0), args.positional[1].to_string())
+    let key = string_arg(args, 0);
+    let put = if verb.starts_with("patch") {
+        bucket.patch(key, args.positional[1].to_string())
     } else {
-        bucket.put(string_arg(&args, 0), string_arg(&args, 1))
+        let value = string_arg(args, 1);
+        let count = value.strip_prefix("v*").map(|count| count.parse().unwrap());
+        bucket.put(key, count.map_or(value, |count| "v".repeat(count)))
     };
+    with_put_options(put, args)
+}
+
+fn with_put_options(mut put: Put, args: &StepArgs) -> Put {
+    let mut args = args.clone();
+    if args.options.remove("resolve").is_some() {
+        put = put.resolve_conflicts();
+    }
     if let Some(ttl) = args.options.remove("ttl") {
         put = with_ttl(put, &ttl);
     }
@@ -189,9 +227,8 @@ fn put(bucket: &Bucket, verb: &str, args: &StepArgs) -> Put {
     with_options(put, &args)
 }
 
-/// In the cases, as in the other libraries, a ttl of 0 means no expiry.
 fn with_ttl(put: Put, ttl: &Value) -> Put {
-    if seconds(ttl).is_zero() { put.never_expires() } else { put.ttl(seconds(ttl)) }
+    if ttl == "never" { put.never_expires() } else { put.ttl(seconds(ttl)) }
 }
 
 fn with_options<Kind>(write: Write<Kind>, args: &StepArgs) -> Write<Kind> {
@@ -203,6 +240,7 @@ fn with_options<Kind>(write: Write<Kind>, args: &StepArgs) -> Write<Kind> {
         "again" => write.retry_of(text(value).parse().unwrap()),
         "context" => write.context(&context(value)),
         "if_absent" => write.if_absent(),
+        "if_exists" => write.if_exists(),
         "if_match" => write.if_match(&context(value)),
         "sort" => write.sort(text(value)),
         "timeout" => write.timeout(seconds(value)),
@@ -234,7 +272,7 @@ async fn update(bucket: &Bucket, args: &StepArgs) -> Result<Option<Vec<String>>>
     for (name, value) in &args.options {
         update = match name.as_str() {
             "content_type" => update.content_type(ContentType::try_from(text(value)).unwrap()),
-            "ttl" if seconds(value).is_zero() => update.never_expires(),
+            "ttl" if value == "never" => update.never_expires(),
             "ttl" => update.ttl(seconds(value)),
             _ => panic!("an update has no option {name}"),
         };
@@ -259,9 +297,15 @@ fn result_to_json(result: Result<Value>) -> Value {
 }
 
 fn batch_to_json<T>(results: Vec<Result<T>>, to_json: fn(T) -> Value) -> Value {
+    let error = results.iter().any(Result::is_err).then_some("batch");
     let entries: Vec<Value> =
         results.into_iter().map(|result| result_to_json(result.map(to_json))).collect();
-    json!({ "entries": entries })
+    json!({ "error": error, "entries": entries })
+}
+
+fn writes_to_json(batch: Result<Vec<Written>, BatchError>) -> Value {
+    let results = batch.map_or_else(|error| error.results, |all| all.into_iter().map(Ok).collect());
+    batch_to_json(results, write_to_json)
 }
 
 fn read_to_json(got: Got) -> Value {
@@ -271,8 +315,12 @@ fn read_to_json(got: Got) -> Value {
     let conflicts: BTreeMap<String, Vec<_>> = (got.conflicts().iter())
         .map(|(pointer, texts)| (pointer.clone(), texts.iter().map(|text| parse(text)).collect()))
         .collect();
+    let in_order = values(&got.siblings);
+    let mut sorted = in_order.clone();
+    sorted.sort();
     json!({
-        "values": values(&got.siblings),
+        "values": sorted,
+        "in_order": in_order,
         "document": first.and_then(|sibling| parse(&sibling.value)),
         "conflicts": conflicts,
         "context": got.context.map(|context| context.to_text()),
@@ -283,15 +331,11 @@ fn read_to_json(got: Got) -> Value {
 
 #[expect(clippy::needless_pass_by_value, reason = "it is the argument of `Result::map`")]
 fn write_to_json(written: Written) -> Value {
-    json!({ "context": written.context().ok().map(Context::to_text), "number": written.sum })
+    json!({ "context": written.context_for_next_write().map(Context::to_text), "number": written.sum })
 }
 
 fn values(siblings: &[Sibling]) -> Vec<String> {
-    let values =
-        siblings.iter().map(|sibling| String::from_utf8_lossy(&sibling.value).into_owned());
-    let mut values: Vec<String> = values.collect();
-    values.sort();
-    values
+    siblings.iter().map(|sibling| String::from_utf8_lossy(&sibling.value).into_owned()).collect()
 }
 
 fn string_arg(args: &StepArgs, at: usize) -> String {
