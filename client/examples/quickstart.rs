@@ -1,25 +1,32 @@
-//! The program in the project's README: two writers add to one cart at once, and no item is lost.
+//! The program in the project's README: two writers change one cart at once, and both changes stay.
 //!
 //! Start a cluster with `quorate dev`, then: `cargo run --example quickstart`
 
 #![allow(clippy::print_stdout, reason = "an example shows its result")]
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
-use quorate_client::{Client, Profile, Result, Update};
+use quorate_client::{
+    Client, ErrorCode, Profile, Result,
+    admin::{BucketSettings, Mode},
+};
+use serde_json::json;
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    type Cart = BTreeSet<String>;
+    type Cart = BTreeMap<String, u32>;
     let client = Client::connect(&Profile::find()?).await?;
-    // Concurrent versions of a cart merge by set union.
-    let carts = client.bucket("default").json::<Cart>().merge_with(|a, b| &a | &b);
-    let add = |item: &str| {
-        let new = Cart::from([item.to_owned()]);
-        carts.update("anna", move |cart| Update::Put(&cart.unwrap_or_default() | &new))
-    };
-    tokio::try_join!(add("milk"), add("tea"))?; // two writers, one key, no lock
-    println!("{:?}", carts.get("anna").await?.value); // Some({"milk", "tea"})
+    // Documents are JSON objects that merge field by field.
+    match client.admin().create_bucket("carts", BucketSettings::new().mode(Mode::Document)).await {
+        Err(error) if error.code() != ErrorCode::Conflict => return Err(error),
+        _ => {} // the bucket is new, or exists already
+    }
+    let carts = client.bucket("carts").json::<Cart>();
+    carts.put("anna", Cart::from([("milk".to_owned(), 1)])).await?;
+    let remove_milk = carts.patch("anna", &json!({"milk": null}));
+    let add_tea = carts.patch("anna", &json!({"tea": 2}));
+    tokio::try_join!(remove_milk, add_tea)?; // two writers, one key, no lock
+    println!("{:?}", carts.get("anna").await?.value); // Some({"tea": 2})
     client.close().await;
     Ok(())
 }

@@ -2,18 +2,18 @@
 
 use quorate_client::{Client, Outcome, Profile, Resolved, Result, TypedBucket, Update};
 
-type Cart = std::collections::BTreeSet<String>;
+type Cart = std::collections::BTreeMap<String, u32>;
 
-/// If two writers have not seen each other's cart, a read keeps the items of both.
+/// A cart is a document with a field for each item, so changes to different items merge.
 fn carts(client: &Client) -> TypedBucket<Cart> {
-    client.bucket("carts").json::<Cart>().merge_with(|older, newer| &older | &newer)
+    client.bucket("carts").json()
 }
 
 /// Reads the cart, adds an item, writes it back, and returns the result.
 async fn add_to_cart(carts: &TypedBucket<Cart>, user: &str, item: &str) -> Result<Cart> {
     let add = |cart: Option<Cart>| {
         let mut cart = cart.unwrap_or_default();
-        cart.insert(item.to_owned());
+        *cart.entry(item.to_owned()).or_default() += 1;
         Update::Put(cart)
     };
     Ok(carts.update(user, add).await?.unwrap_or_default())

@@ -9,7 +9,7 @@ type TestResult<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
 async fn start_shop(nodes: usize) -> TestResult<TestCluster> {
     let cluster = TestCluster::start(nodes).await?;
-    cluster.create_bucket("carts", BucketSettings::new().r(1).w(1)).await?;
+    cluster.create_bucket("carts", BucketSettings::new().mode(Mode::Document).r(1).w(1)).await?;
     cluster.create_bucket("stock", BucketSettings::new().mode(Mode::Strong)).await?;
     Ok(cluster)
 }
@@ -32,9 +32,10 @@ async fn last_item_is_sold_once() -> TestResult {
 #[tokio::test]
 async fn carts_merge_after_a_partition() -> TestResult {
     let cluster = start_shop(3).await?;
+    carts(&cluster.client()).put("anna", Cart::from([("milk".to_owned(), 1)])).w(3).await?;
     cluster.cut(&["n3"]).await;
     let (majority, minority) = (cluster.client_via(&["n1", "n2"]), cluster.client_via(&["n3"]));
-    add_to_cart(&carts(&majority), "anna", "milk").await?;
+    carts(&majority).update("anna", |_| Update::Put(Cart::new())).await?;
     add_to_cart(&carts(&minority), "anna", "tea").await?;
     // Stock needs a majority, so the isolated node sells nothing.
     let sale = take_one(&minority, &stock(&minority), "tea").await;
@@ -42,7 +43,7 @@ async fn carts_merge_after_a_partition() -> TestResult {
 
     cluster.heal().await;
     let cart = carts(&cluster.client()).get("anna").await?.value;
-    assert_eq!(cart, Some(Cart::from(["milk".to_owned(), "tea".to_owned()])));
+    assert_eq!(cart, Some(Cart::from([("tea".to_owned(), 1)])), "the milk stays removed");
     Ok(())
 }
 
