@@ -15,8 +15,8 @@ use quorate_sim::{
     world::clock::unix_ms,
 };
 use quorate_wire::{
-    BucketChange, BucketOptions, Condition, GetReply, GetRequest, Limit, Mode, Request, Response,
-    UpdateKind, WriteReply, WriteRequest,
+    BucketChange, BucketOptions, Condition, ErrorCode, GetReply, GetRequest, Limit, Mode, Request,
+    Response, UpdateKind, WriteReply, WriteRequest,
 };
 
 const BUCKET: &str = "hits";
@@ -126,7 +126,7 @@ impl CounterFixture {
         got
     }
 
-    fn value(&mut self) -> Option<i64> {
+    fn value(&mut self) -> Option<i128> {
         let value = self.get().siblings.pop()?.value?;
         String::from_utf8_lossy(&value).parse().ok()
     }
@@ -207,6 +207,75 @@ fn shorter_ttl_expires_only_new_increments() {
     hits.cluster.wait(2_600);
     assert_eq!(hits.value(), Some(2));
     assert_eq!(hits.write(owner, increment).number, Some(2));
+}
+
+#[test]
+fn longer_or_removed_ttl_applies_to_new_increments() {
+    for ttl_ms in [0, 60_000] {
+        let mut hits = CounterFixture::new(5_000);
+        hits.set_ttl(ttl_ms);
+        hits.add(hits.owners[0], 10);
+        hits.add(hits.owners[0], 100);
+        assert_eq!(hits.add(hits.owners[1], 1_000).number, Some(1_111));
+        hits.cluster.wait(3_000);
+        assert_eq!(hits.value(), Some(1_110));
+    }
+}
+
+#[test]
+fn increments_join_own_expiry_in_bucket_without_ttl() {
+    let mut hits = CounterFixture::new(0);
+    hits.delete();
+    let first =
+        WriteRequest { ttl_ms: Some(3_000), condition: Condition::IfAbsent, ..hits.increment(1) };
+    hits.write(0, Request::Put(first));
+    for owner in hits.owners.clone() {
+        hits.add(owner, 1);
+    }
+    hits.cluster.wait(1_500);
+    assert_eq!(hits.value(), None);
+}
+
+#[test]
+fn overflow_is_rejected_and_concurrent_overflow_is_exact() {
+    let mut hits = CounterFixture::new(0);
+    let owners = hits.owners.clone();
+    let refused = hits.cluster.request(0, Request::Put(hits.increment(i64::MAX)), 5_000);
+    let Some(Response::Error(error)) = refused else { panic!("{refused:?}") };
+    assert_eq!(error.code, ErrorCode::InvalidArgument);
+    assert_eq!(hits.value(), Some(1));
+
+    let others = Vec::from_iter((0..5).filter(|node| *node != owners[0]));
+    hits.cut_links(&owners[..1], &others);
+    let alone = Request::Put(WriteRequest { w: Some(1), ..hits.increment(i64::MAX - 1) });
+    assert_eq!(hits.write(owners[0], alone.clone()).number, Some(i64::MAX));
+    hits.add(owners[1], i64::MAX - 1);
+    hits.heal();
+    assert_eq!(hits.value(), Some(2 * i128::from(i64::MAX) - 1));
+    assert_eq!(hits.write(owners[0], alone).number, None, "a retry reports no wrong sum");
+    hits.delete();
+    assert_eq!(hits.value(), None);
+}
+
+#[test]
+fn if_exists_does_not_create_a_counter() {
+    let mut hits = CounterFixture::new(0);
+    let send = |hits: &mut CounterFixture, is_delete: bool| {
+        let context = hits.get().context.filter(|_| is_delete);
+        let write = if is_delete { hits.request() } else { hits.increment(5) };
+        let write = WriteRequest { condition: Condition::IfExists, context, ..write };
+        let request = if is_delete { Request::Delete(write) } else { Request::Put(write) };
+        match hits.cluster.request(0, request, 5_000) {
+            Some(Response::Written(_)) => Ok(hits.value()),
+            Some(Response::Error(error)) => Err(error.code),
+            other => panic!("{other:?}"),
+        }
+    };
+    assert_eq!(send(&mut hits, false), Ok(Some(6)));
+    assert_eq!(send(&mut hits, true), Ok(None));
+    for is_delete in [false, true] {
+        assert_eq!(send(&mut hits, is_delete), Err(ErrorCode::Conflict));
+    }
 }
 
 #[test]
@@ -315,7 +384,7 @@ fn increments_are_rejected_while_all_disks_are_full_and_resume_without_other_wri
     // Unless another write has done so, this increment shows them that there is space again.
     let is_applied = matches!(hits.try_increment(owner), Response::Written(_));
     hits.add(owner, 1);
-    assert_eq!(hits.value(), Some(2 + i64::from(is_applied)));
+    assert_eq!(hits.value(), Some(2 + i128::from(is_applied)));
 }
 
 #[test]

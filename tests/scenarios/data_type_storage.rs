@@ -41,6 +41,7 @@ fn write_request(update: UpdateKind, op: u8, resent: bool) -> WriteRequest {
     WriteRequest {
         bucket: "merged".to_owned(),
         key: "key".into(),
+        sort: Some("".into()),
         value: Some(value.into()),
         update,
         op_id: vec![op; 16].into(),
@@ -84,9 +85,11 @@ fn repeated_set_add_reads_as_one_value() {
     let mut cluster = with_bucket(Mode::Siblings, true);
     for op in 1..12 {
         let stored = apply(&mut cluster, UpdateKind::Add, op, false);
-        assert_eq!(stored.siblings().len(), usize::from(op).min(8));
+        assert!(stored.siblings().len() <= usize::from(op));
         assert_eq!(read(&mut cluster, 2).siblings.len(), 1);
     }
+    cluster.wait(40_000);
+    assert_eq!(apply(&mut cluster, UpdateKind::Add, 12, false).siblings().len(), 1);
 }
 
 /// Reads the key from `r` replicas, through the first node.
@@ -94,6 +97,7 @@ fn read(cluster: &mut TestCluster, r: u8) -> GetReply {
     let get = GetRequest {
         bucket: "merged".to_owned(),
         key: "key".into(),
+        sort: Some("".into()),
         r: Some(r),
         timeout_ms: 5_000,
         ..GetRequest::default()
@@ -179,6 +183,27 @@ fn set_add_survives_concurrent_remove() {
         retried,
         "a known retry changes nothing"
     );
+    cluster.world.network.restore_links();
+    cluster.wait(20_000);
+    assert_eq!(read(&mut cluster, 5).siblings.len(), 1);
+}
+
+/// Both sides of a partition apply ten adds. One side removes them, and the other has one more, which is older.
+#[test]
+fn set_add_survives_remove_of_many_later_adds() {
+    let mut cluster = with_bucket(Mode::Siblings, true);
+    cluster.world.isolate(4);
+    cluster.wait(10_000);
+    for op in 1..12 {
+        let alone = WriteRequest { w: Some(1), ..write_request(UpdateKind::Add, op, false) };
+        let response = cluster.request(4, Request::Put(alone), 5_000);
+        assert!(matches!(response, Some(Response::Written(_))), "{response:?}");
+        if op > 1 {
+            apply(&mut cluster, UpdateKind::Add, op, true);
+        }
+    }
+    let seen = read(&mut cluster, 3);
+    remove(&mut cluster, seen);
     cluster.world.network.restore_links();
     cluster.wait(20_000);
     assert_eq!(read(&mut cluster, 5).siblings.len(), 1);

@@ -43,6 +43,14 @@ pub const IF_FIELDS_MATCH: FormatGate =
 /// Partial contexts, and the field `own_context` in the response to a write.
 pub const PARTIAL_CONTEXTS: FormatGate = FormatGate::new(ClusterVersion::V5, "a partial context");
 
+/// Index entries that distinguish skipped values from those that queries must read.
+pub const SKIPPED_INDEX_ENTRIES: FormatGate =
+    FormatGate::new(ClusterVersion::V5, "marking the values that an index skips");
+
+/// The bucket's TTL in a counter's subtotal.
+pub const COUNTER_WINDOW_TTL: FormatGate =
+    FormatGate::new(ClusterVersion::V5, "recording the TTL of a counter");
+
 /// A change of a message or of a stored format that an older release does not understand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FormatGate {

@@ -113,6 +113,8 @@ pub struct Limits {
     /// Total bytes of a key's live versions. A write that would add a sibling beyond that is
     /// rejected. A bucket may allow more: see [`total_sibling_bytes_max`](Self::total_sibling_bytes_max).
     pub siblings_bytes_max: usize,
+    /// Bytes of one value's entries in one index. A value with more gets none, and every query reads it.
+    pub index_bytes_max: usize,
     /// A cluster is *large* if a member has more peers than this.
     pub small_cluster_peers: usize,
     /// The longest timeout that a client may set for a request.
@@ -203,6 +205,7 @@ impl Default for Limits {
             feed_bytes_max: 1 << 30,
             digest_threshold: 4 << 10,
             siblings_bytes_max: 2 * VALUE_BYTES_MAX,
+            index_bytes_max: 8 << 20,
             small_cluster_peers: 16,
             timeout_max: Duration::from_mins(10),
             hedge_min: Duration::from_millis(2),

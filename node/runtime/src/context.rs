@@ -4,7 +4,7 @@
 
 mod cluster_clock;
 
-use std::{any::Any, fmt::Debug, time::Duration};
+use std::{any::Any, fmt::Debug, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_gossip::MemberState;
@@ -15,12 +15,12 @@ use quorate_model::{
     quorum::Nodes,
     storage::{
         RecordKey, data_dir_identity::process_state::ProcessLifecycleState,
-        gc_epochs::slot_of_token, lost_range::is_in_lost_range,
+        gc_epochs::slot_of_token, lost_range::is_in_lost_range, secondary_index::IndexRules,
     },
     versions::{HlcTimestamp, VersionSet, strong::Round},
 };
 use quorate_ring::{NodeId, NodeUuid, Token};
-use quorate_wire::{ErrorBody, Limit, Response};
+use quorate_wire::{ErrorBody, IndexInfo, Limit, Response};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 use smallvec::SmallVec;
@@ -404,6 +404,11 @@ impl Cx<'_> {
             && self.cluster.catalogue.info(key.bucket).is_some_and(|info| info.indexes.is_empty())
     }
 
+    /// Returns the rules by which this node computes the entries of these indexes.
+    pub fn index_rules(&self, indexes: Arc<[IndexInfo]>) -> IndexRules {
+        IndexRules::new(indexes, self.limits, self.cluster.cluster_format_version())
+    }
+
     /// Deletes an index entry of a record, unless this node's copy of the record has the entry's term.
     pub fn delete_stale_index_entry(&mut self, key: &RecordKey, entry: Bytes) {
         let bucket = self.cluster.catalogue.info(key.bucket);
@@ -411,7 +416,7 @@ impl Cx<'_> {
         self.submit_job_for_requester(
             JobRequester::Nobody,
             key,
-            Job::DeleteIndexEntry(entry, indexes.into()),
+            Job::DeleteIndexEntry(entry, self.index_rules(indexes.into()).into()),
         );
     }
 

@@ -380,7 +380,7 @@ fn write_counter(
         counter.check_retry_is_safe(increment, at_ms, is_resent).ok()?;
         counter.within_subtotal_limit(actor, 256).then_some(())?;
         let end = write.expires_at_ms.map_or(TtlWindowEnd::NEVER_EXPIRES, TtlWindowEnd);
-        counter.assign_subtotal_to_ttl_window(actor, end);
+        counter.assign_subtotal_to_ttl_window(actor, end, 0);
         let retention = IncrementRetention::with_recent_max(128);
         let acknowledged = |_| IncrementAckState::Acknowledged;
         counter

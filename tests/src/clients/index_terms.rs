@@ -26,9 +26,11 @@ pub(crate) const fn all(kind: TermKind) -> &'static [&'static str] {
     }
 }
 
-/// Returns the JSON value that operation `op` writes. Every eighth also contains an unindexable element.
+/// Returns the JSON value that operation `op` writes. Every eighth also contains an unindexable element, and
+/// every fifth repeats its first term 70 times before the others.
 pub(crate) fn json(kind: TermKind, op: u32, terms: &[&str]) -> String {
-    let written = terms.iter().map(|term| match kind {
+    let repeated = terms.iter().take(1).cycle().take(if op.is_multiple_of(5) { 70 } else { 0 });
+    let written = repeated.chain(terms).map(|term| match kind {
         TermKind::Text => format!("\"{}\"", term.replace('\0', "\\u0000")),
         TermKind::Number => (*term).to_owned(),
     });

@@ -60,11 +60,14 @@ pub struct AppliedIncrement<'a> {
     pub node: &'a str,
     /// The coordinator still has the deletes that it stored before this time.
     pub knows_deletes_before: u64,
+    /// No increment of the same window was sent before this time, in Unix milliseconds. `None` if the
+    /// coordinator may not know the window's TTL, as before an upgrade or after a compaction.
+    pub window_began_ms: Option<u64>,
 }
 
 impl AppliedIncrement<'_> {
     /// Checks that the increment either expires after a full TTL, or shares the earlier expiry of a live
-    /// increment in `others`.
+    /// increment in `others`. That window must not have begun under a shorter TTL.
     pub fn check(&self, others: &[Increment], at: u64) -> CheckResult {
         let earliest_ms = self.during_ms.start() - SKEW_MS;
         let latest_ms = self.during_ms.end() + SKEW_MS;
@@ -80,6 +83,8 @@ impl AppliedIncrement<'_> {
             let after = |ms: u64| {
                 if *ttl_ms == 0 { TtlWindowEnd::NEVER_EXPIRES } else { TtlWindowEnd(ms + ttl_ms) }
             };
+            let joins =
+                joins && self.window_began_ms.is_none_or(|ms| after(ms - SKEW_MS) <= self.expiry);
             self.expiry <= after(latest_ms) && (joins || after(earliest_ms) <= self.expiry)
         };
         if self.ttls_ms.iter().any(fits) {

@@ -1,11 +1,15 @@
-//! Checks indexes. On disk, a built index has an entry for every stored term, and eventually no others. A
-//! query returns no false hit, and misses no value that a quorum read must return. The same holds for the
-//! list of skipped values.
+//! Checks indexes. On disk, a built index has an entry for every stored term or marks its record as
+//! unindexed, and eventually has no others. A query returns no false hit, and misses no value that a quorum
+//! read must return, however many terms it has. The same holds for the list of skipped values.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_model::storage::{Table, secondary_index};
+use quorate_model::{
+    format_gate::SKIPPED_INDEX_ENTRIES,
+    limits::Limits,
+    storage::{Table, secondary_index},
+};
 use quorate_runtime::cluster::buckets::Catalogue;
 use quorate_wire::{Name, QueryReply};
 
@@ -49,9 +53,8 @@ impl World {
     /// Returns the entry that marks a key's value as skipped, if it needs one.
     fn skipped_entry(&self, id: u64, key: u32, value: Option<&Bytes>) -> Option<Bytes> {
         let record = &self.layout.record_keys[index_of(key)];
-        index_terms::is_skipped(value?).then(|| {
-            secondary_index::entry_key(id, secondary_index::UNINDEXABLE_MARKER_TERM, record)
-        })
+        index_terms::is_skipped(value?)
+            .then(|| secondary_index::entry_key(id, secondary_index::SKIPPED_MARKER_TERM, record))
     }
 
     /// Returns the index entries that a node's records require, taking their terms from the history.
@@ -86,7 +89,11 @@ impl World {
             return;
         };
         let mut needed = self.needed_entries(node, id).into_iter();
-        if let Some(missing) = needed.find(|entry| disk.synced(Table::Index, entry).is_none()) {
+        let has = |entry: &Bytes| disk.synced(Table::Index, entry).is_some();
+        let is_missing = |entry: &Bytes| {
+            !has(entry) && !unindexed_marker(id, entry).is_some_and(|marker| has(&marker))
+        };
+        if let Some(missing) = needed.find(is_missing) {
             let detail = format!("{} lacks the entry {missing:?}", self.processes[node].name);
             self.record_check(Err(Violation::new(DISK_GUARANTEE, self.now, detail)));
         }
@@ -101,9 +108,16 @@ impl World {
                     || self.bulk_loads.oracle.retains(key.bucket.0)
             })
         };
+        let may_lack_entries = self.options.limits.index_bytes_max
+            < Limits::default().index_bytes_max
+            || !SKIPPED_INDEX_ENTRIES.is_enabled_at_version(self.rings.newest().version);
         let mut surplus = Vec::new();
         for node in (0..self.processes.len()).filter(|node| !self.node_loss.dead.contains(node)) {
-            let needed = id.map_or_default(|id| self.needed_entries(node, id));
+            let mut needed = id.map_or_default(|id| self.needed_entries(node, id));
+            if let Some(id) = id.filter(|_| may_lack_entries) {
+                needed
+                    .extend(needed.clone().iter().filter_map(|entry| unindexed_marker(id, entry)));
+            }
             let stored = self.processes[node].disk.keys(Table::Index).into_iter();
             surplus.extend(
                 stored
@@ -222,6 +236,12 @@ impl World {
             })
             .map(|known| known.op)
     }
+}
+
+/// Returns the marker that may stand for an entry.
+fn unindexed_marker(id: u64, entry: &Bytes) -> Option<Bytes> {
+    let record = secondary_index::record_key_of_entry(entry)?;
+    Some(secondary_index::entry_key(id, secondary_index::UNINDEXED_MARKER_TERM, &record))
 }
 
 /// Reports entries that neither queries nor the sweep have removed.

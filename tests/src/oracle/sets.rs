@@ -1,6 +1,6 @@
 //! Sets: a member is present if some add was not observed by any remove, and absent if removes observed all
-//! its adds. An add replaces no value, and is never rejected for too many siblings. A renewal changes only
-//! expiry times: it neither loses nor resurrects a value.
+//! its adds. An add replaces no value, shortens no other add, and is never rejected for too many siblings. A
+//! renewal changes only expiry times: it neither loses nor resurrects a value.
 
 use bytes::Bytes;
 use quorate_wire::Version;
@@ -30,6 +30,8 @@ pub struct MemberWrite {
     pub began: u64,
     /// The effect of the write on the member.
     pub effect: WriteEffect,
+    /// True for an add with a short TTL, which no read has to return.
+    pub is_short_lived: bool,
     /// How often nodes have applied the write.
     pub times_applied: u32,
     /// The time from which every read of two replicas must reflect the write.
@@ -91,6 +93,7 @@ impl MemberHistory {
             let is_required =
                 self.removed_until < write.began && read.reflects(write.visible_since);
             if is_required
+                && !write.is_short_lived
                 && !matches!(write.effect, WriteEffect::Expiry(_))
                 && count(write.effect) == 0
             {

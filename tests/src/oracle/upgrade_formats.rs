@@ -5,18 +5,22 @@
 
 mod new_field_detection;
 
+use bytes::Bytes;
 use quorate_core::node::{META_CONFIG_KEY, Node};
-use quorate_model::storage::{Table, Write, cluster_state::META_DATA_DIR_VERSION_KEY};
+use quorate_model::storage::{
+    RecordKey, Table, Write, cluster_state::META_DATA_DIR_VERSION_KEY, format,
+};
 
 pub(crate) use self::new_field_detection::check_value;
 
 pub(crate) const GUARANTEE: &str = "rolling upgrade";
 
 /// The keys of the node's own state, each with the magic and format version that its value begins with. A key
-/// that ends with a slash is a prefix. `decree` and `directory-version` include the `PREVIOUS_VERSION`.
-const META_FORMATS: [(&[u8], &[u8]); 21] = [
+/// that ends with a slash is a prefix. `decree` and `directory-version` include a released cluster version.
+const META_FORMATS: [(&[u8], &[u8]); 22] = [
     (b"aside-run", b"\x01"),
     (b"aside/", b"\x01"),
+    (b"decree", b"QDCR\x04\0\x03"),
     (b"decree", b"QDCR\x04\0\x04"),
     (b"decree-clean", b""),
     (b"decree-pulled-by", b"QTRF\x01"),
@@ -44,7 +48,9 @@ pub(crate) fn check_write(write: &Write, has_begun: bool) -> Result<(), String> 
         return Ok(());
     };
     let is_known = match table {
-        Table::Objects | Table::Hints => !new_field_detection::is_new_record(value),
+        Table::Objects | Table::Hints => {
+            !new_field_detection::is_new_record(value) && !has_counter_window_ttl(key, value)
+        }
         Table::Meta
             if has_begun && [META_DATA_DIR_VERSION_KEY, META_CONFIG_KEY].contains(&&key[..]) =>
         {
@@ -61,6 +67,14 @@ pub(crate) fn check_write(write: &Write, has_begun: bool) -> Result<(), String> 
         return Ok(());
     }
     Err(format!("stores a new format under {key:?} in {table:?} before finalizing"))
+}
+
+/// True for a counter that records its bucket's TTL, which the header of its record does not show.
+fn has_counter_window_ttl(store_key: &Bytes, value: &Bytes) -> bool {
+    let record =
+        RecordKey::parse_store_key(store_key).and_then(|key| format::decode(&key, value).ok());
+    let counter = record.as_ref().and_then(|record| record.version_set.counter());
+    counter.is_some_and(|counter| counter.subtotals.values().any(|part| part.window_ttl_ms != 0))
 }
 
 /// Checks the buckets and access rules that a node has adopted.

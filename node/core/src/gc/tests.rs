@@ -164,7 +164,7 @@ fn with_fenced_compaction() -> (Fixture, String) {
     let mut counter = Counter::default();
     let actor = Actor { uuid: NodeUuid::new(77), epoch: 1 };
     let increment = IncrementIdentity { op: OpHash::new(1), amount: 5 };
-    counter.assign_subtotal_to_ttl_window(actor, TtlWindowEnd::NEVER_EXPIRES);
+    counter.assign_subtotal_to_ttl_window(actor, TtlWindowEnd::NEVER_EXPIRES, 0);
     counter
         .apply_increment(actor, increment, 1, true, IncrementRetention::with_recent_max(1), |_| {
             IncrementAckState::Acknowledged

@@ -12,6 +12,9 @@
 //! that has lost entries is rebuilt, after a *sweep*. A sweep deletes the entries of indexes that are neither
 //! built nor being built, because queries never remove entries of records owned by other nodes.
 //!
+//! A sweep also replaces the markers of unindexed values by their entries, where possible. That completes the
+//! indexes of release 0.6.0 once the upgrade is finalized. Until then, queries read these values.
+//!
 //! A built index outlasts the loss of records. Their entries remain, so a query still reads those keys from
 //! other replicas, and the refill adds the entries of the records that it stores.
 
@@ -23,6 +26,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_model::{
+    format_gate::SKIPPED_INDEX_ENTRIES,
     key::{prefix_upper_bound, store_key_successor},
     storage::{
         BucketId, RecordKey, ScanBounds, Table, Write,
@@ -45,6 +49,9 @@ use quorate_runtime::{
 use quorate_wire::{IndexBuild, IndexInfo, JobProgress};
 
 const SCAN_PAGE_BYTES_MAX: usize = 256 << 10;
+/// A sweep reindexes this many records at a time, and checks at this interval whether they are done.
+const REINDEXED_RECORDS_MAX: usize = 32;
+const REINDEX_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The indexes of one bucket that one scan builds.
 #[derive(Clone, Debug)]
@@ -85,6 +92,10 @@ pub(crate) struct IndexBuildState {
     cursor: Option<BuildCursor>,
     /// True if the store may have entries of dropped indexes, or of lost records.
     must_sweep: bool,
+    /// True if the cluster version allows a sweep to replace the markers of unindexed values.
+    may_reindex: bool,
+    /// The records whose markers the sweep is replacing.
+    reindexed: Vec<RecordKey>,
     step: Option<IndexTask>,
 }
 
@@ -94,7 +105,11 @@ impl DerivedTable for IndexBuildState {
         let buckets = cx.cluster.locally_indexed_buckets().into_iter();
         self.defined = buckets.map(|(id, bucket)| (id, bucket.indexes.as_slice().into())).collect();
         let ids = self.defined_index_ids();
-        self.must_sweep |= !before.is_subset(&ids);
+        let may_reindex =
+            SKIPPED_INDEX_ENTRIES.is_enabled_at_version(cx.cluster.cluster_format_version());
+        self.must_sweep |=
+            !before.is_subset(&ids) || may_reindex && !self.may_reindex && !before.is_empty();
+        self.may_reindex = may_reindex;
         self.built.retain(|id| ids.contains(id));
         if let Some(cursor) = &mut self.cursor {
             cursor.indexes.retain(|id| ids.contains(id));
@@ -108,17 +123,18 @@ impl DerivedTable for IndexBuildState {
     }
 
     /// Writes the index entries of the record's new state, and deletes those of its possible prior states.
-    fn stage_rows(&mut self, _cx: &Cx<'_>, write: PendingRecordWrite<'_>, batch: &mut Vec<Write>) {
+    fn stage_rows(&mut self, cx: &Cx<'_>, write: PendingRecordWrite<'_>, batch: &mut Vec<Write>) {
         let Some(indexes) = self.defined.get(&write.key.bucket) else {
             return;
         };
+        let rules = &cx.index_rules(Arc::clone(indexes));
         // The old entries come first, so that the new state can reuse those of unchanged values.
         // A record is unread only if the bucket had no index when its write began, so it has no entries.
         let prior: Vec<PriorState> = write.possible_prior_states().collect();
         let mut prior = prior.iter().filter_map(PriorState::if_read);
-        let old = prior.clone().flat_map(|state| state.index_entries(write.key, indexes, None));
+        let old = prior.clone().flat_map(|state| state.index_entries(write.key, rules, None));
         let old: BTreeSet<Bytes> = old.collect();
-        let new = write.new.index_entries(write.key, indexes, prior.next_back());
+        let new = write.new.index_entries(write.key, rules, prior.next_back());
         // Keep the old entries of a suspect record: they may belong to versions lost to corruption.
         if !write.new.may_lack_writes() {
             batch.extend(old.difference(&new).cloned().map(secondary_index::delete_entry));
@@ -201,6 +217,8 @@ impl IndexBuildState {
                 .map_or_else(BTreeSet::new, |value| secondary_index::parse_built_indexes(value)),
             cursor: stored.and_then(|value| secondary_index::parse_build_cursor(value)),
             must_sweep: stored.is_some(),
+            may_reindex: false,
+            reindexed: Vec::new(),
             step: None,
         }
     }
@@ -247,7 +265,12 @@ impl IndexBuildState {
     fn next_build_or_sweep_step(&mut self, cx: &Cx<'_>) -> NextMaintenanceStep {
         // Pause builds while disk space is low.
         let is_blocked = cx.cluster.host_status.disk_low;
+        self.reindexed.retain(|key| cx.replica.is_key_busy(key));
         match &self.step {
+            // Do not wait for all: a hot key may never be idle.
+            _ if self.reindexed.len() > REINDEXED_RECORDS_MAX / 2 => {
+                NextMaintenanceStep::Wait(REINDEX_POLL_INTERVAL)
+            }
             Some(IndexTask::Scan(..)) if is_blocked => {
                 NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF)
             }
@@ -341,16 +364,46 @@ impl IndexBuildState {
                     }
                 }
             }
-            Some(IndexTask::Sweep(_)) => {
-                let mut live = self.built.clone();
-                live.extend(self.cursor.iter().flat_map(|cursor| &cursor.indexes));
-                delete_dropped_index_entries(&live, page)
-            }
+            Some(IndexTask::Sweep(_)) => self.sweep_entries(cx, page),
             // An index of the build was dropped meanwhile.
             Some(IndexTask::Finish(_)) | None => return self.next_build_or_sweep_step(cx),
         };
         self.step = step;
         NextMaintenanceStep::Write(writes)
+    }
+
+    /// Reindexes the marked records of a page of entries. Returns deletes for the entries of indexes that are
+    /// neither built nor being built, and the next step.
+    fn sweep_entries(
+        &mut self,
+        cx: &mut Cx<'_>,
+        page: &[(Bytes, Bytes)],
+    ) -> (Vec<Write>, Option<IndexTask>) {
+        let mut live = self.built.clone();
+        live.extend(self.cursor.iter().flat_map(|cursor| &cursor.indexes));
+        let mut writes = Vec::new();
+        let mut next = None;
+        for (entry, _) in page {
+            next = Some(store_key_successor(entry));
+            let Some(id) = secondary_index::index_id_of_entry(entry).filter(|id| live.contains(id))
+            else {
+                writes.push(secondary_index::delete_entry(entry.clone()));
+                continue;
+            };
+            let marked = secondary_index::unindexed_range(id);
+            if !self.may_reindex || marked.end <= *entry {
+                next = Some(prefix_upper_bound(&id.to_be_bytes()));
+            } else if *entry < marked.start {
+                next = Some(marked.start);
+            } else if let Some(key) = secondary_index::record_key_of_entry(entry) {
+                cx.delete_stale_index_entry(&key, entry.clone());
+                self.reindexed.push(key);
+                if self.reindexed.len() >= REINDEXED_RECORDS_MAX {
+                    break;
+                }
+            }
+        }
+        (writes, next.map(IndexTask::Sweep))
     }
 
     /// Returns the entries of a page of records, and the next step.
@@ -385,7 +438,8 @@ impl IndexBuildState {
                 value.len() as u64,
                 millionths_scanned(cx.cluster, key.token),
             );
-            let entries = state.index_entries(&key, &build.indexes, None);
+            let entries =
+                state.index_entries(&key, &cx.index_rules(Arc::clone(&build.indexes)), None);
             bytes += entries.iter().map(Bytes::len).sum::<usize>();
             writes.extend(entries.into_iter().map(secondary_index::put_entry));
         }
@@ -412,22 +466,6 @@ fn page_bounds(cx: &Cx<'_>, from: Bytes) -> ScanBounds {
         2 * cx.limits.keys_per_replica_job_group(),
         SCAN_PAGE_BYTES_MAX,
     )
-}
-
-/// Returns deletes for the scanned entries of indexes that are not in `live`, and the next step.
-fn delete_dropped_index_entries(
-    live: &BTreeSet<u64>,
-    page: &[(Bytes, Bytes)],
-) -> (Vec<Write>, Option<IndexTask>) {
-    let live_id =
-        |entry: &Bytes| secondary_index::index_id_of_entry(entry).filter(|id| live.contains(id));
-    let dropped = page.iter().filter(|(entry, _)| live_id(entry).is_none());
-    let writes = dropped.map(|(entry, _)| secondary_index::delete_entry(entry.clone())).collect();
-    let next = page.last().map(|(last, _)| match live_id(last) {
-        Some(id) => prefix_upper_bound(&id.to_be_bytes()),
-        None => store_key_successor(last),
-    });
-    (writes, next.map(IndexTask::Sweep))
 }
 
 #[cfg(all(test, debug_assertions))] // other builds do not count the parsed bytes

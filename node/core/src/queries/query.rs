@@ -4,18 +4,22 @@
 //! all responses cover are the *candidates*. An item on which the responses agree is taken from their rows.
 //! Every other candidate is read with a get.
 //!
+//! An index query first reads the records that are marked as unindexed, usually none. It computes the entries
+//! that they lack, and treats those like the owners' rows.
+//!
 //! A page ends at its limit on items, bytes, examined rows or time. It may be empty: only a missing cursor
 //! marks the end of the results. A page is not a snapshot.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use litemap::LiteMap;
 use quorate_dynamo::get::start::ValidRead;
 use quorate_gossip::Instant;
 use quorate_model::{
+    format_gate::SKIPPED_INDEX_ENTRIES,
     quorum::{Nodes, Quorum},
-    storage::{RecordKey, lost_range::CORRUPTION_ADVICE, secondary_index},
+    storage::{RecordKey, lost_range::CORRUPTION_ADVICE, scan::ScanOrder, secondary_index},
     versions::key_listing_digest,
 };
 use quorate_ring::{NodeId, Partition};
@@ -52,8 +56,10 @@ struct CandidateRow {
     record: RecordKey,
     /// The owners that have sent the row.
     holders: Nodes,
+    /// False if the copies agree, or if an earlier candidate of this round has the same record.
+    needs_get: bool,
     /// The result of reading the record, once it is known.
-    read_result: Option<Result<GetReply, ErrorBody>>,
+    read_result: Option<Result<(RowMatchOutcome, GetReply), ErrorBody>>,
 }
 
 /// One page of a query, coordinated by this node.
@@ -69,8 +75,11 @@ pub(crate) struct QueryOp {
     pages: ScatterGather<ReadRange, RangePage>,
     /// The rejections in this round. Their senders stay pending, and are retried.
     rejections: LiteMap<NodeId, PageRejection>,
-    /// The rows of this round that are not examined yet. The first of them has the number `page.examined`.
+    /// The rows of this round that are not examined yet. The first of them has the number `taken`.
     candidates: VecDeque<CandidateRow>,
+    taken: usize,
+    /// The first matching entry of each unindexed record, as far as this page can reach.
+    computed_entries: BTreeMap<Bytes, RecordKey>,
     /// The sequence number of the first candidate that may still need a get.
     next_to_read: usize,
     /// How many gets the query has started.
@@ -112,6 +121,8 @@ impl QueryOp {
             pages: ScatterGather::new(handle),
             rejections: LiteMap::new(),
             candidates: VecDeque::new(),
+            taken: 0,
+            computed_entries: BTreeMap::new(),
             next_to_read: 0,
             read_count: 0,
             round_last_key: None,
@@ -160,7 +171,7 @@ impl QueryOp {
         let pause = rpc_timeout.unwrap_or(cx.limits.replica_timeout_min);
         self.pages.start_resend_timer(cx, ResendTimer::new(pause));
         for (at, node) in first.into_iter().enumerate() {
-            self.pages.call(cx, node, self.plan.next_rows_request(self.rows_max, at == 0));
+            self.pages.call(cx, node, self.next_rows_request(cx, at == 0));
         }
         Ok(())
     }
@@ -212,7 +223,13 @@ impl QueryOp {
 
     /// Contacts more owners after a timeout or rejection. Requests values too, in case their source failed.
     fn call_additional_owners(&mut self, cx: &mut Cx<'_>, nodes: impl IntoIterator<Item = NodeId>) {
-        self.pages.call_all(cx, nodes, &self.plan.next_rows_request(self.rows_max, true));
+        self.pages.call_all(cx, nodes, &self.next_rows_request(cx, true));
+    }
+
+    fn next_rows_request(&self, cx: &Cx<'_>, values: bool) -> ReadRange {
+        let rows =
+            if self.plan.markers.is_some() { cx.limits.query_fetch_max } else { self.rows_max };
+        self.plan.next_rows_request(rows, values)
     }
 
     fn on_page(
@@ -302,11 +319,36 @@ impl QueryOp {
                     store_key: store_key.clone(),
                     record,
                     holders,
-                    read_result: got.map(Ok),
+                    needs_get: got.is_none(),
+                    read_result: got.map(|got| Ok(match_item(got))),
                 });
             }
         }
         self.round_last_key = merged.last_key;
+        if self.plan.queried_index().is_some() && self.plan.markers.is_none() {
+            self.add_computed_candidates();
+        }
+    }
+
+    /// Adds the computed entries that this round covers, and arranges for one get per record.
+    fn add_computed_candidates(&mut self) {
+        let order = self.plan.order;
+        let is_covered = |entry: &Bytes| {
+            self.round_last_key.as_ref().is_none_or(|last| order.compare(entry, last).is_le())
+        };
+        let covered = self.computed_entries.extract_if(.., |entry, _| is_covered(entry));
+        self.candidates.extend(covered.map(|(store_key, record)| CandidateRow {
+            store_key,
+            record,
+            holders: Nodes::new(),
+            needs_get: true,
+            read_result: None,
+        }));
+        self.candidates.make_contiguous().sort_by(|a, b| order.compare(&a.store_key, &b.store_key));
+        let mut records = BTreeSet::new();
+        for candidate in &mut self.candidates {
+            candidate.needs_get = records.insert(&candidate.record);
+        }
     }
 
     /// Moves the candidates that have been read into the page, in order. Then replies, or fetches more.
@@ -315,13 +357,17 @@ impl QueryOp {
             self.candidates.pop_front_if(|first| first.read_result.is_some())
         {
             self.add_if_matching(candidate)?;
-            if self.is_page_full(cx) && !self.candidates.is_empty() {
+            if self.last_examined.is_some() && self.is_page_full(cx) && !self.candidates.is_empty()
+            {
                 return Ok(self.reply_with_page(cx));
             }
         }
         if !self.candidates.is_empty() {
             self.read_candidates(cx);
             return Ok(self.next_wakeup());
+        }
+        if self.plan.markers.is_some() {
+            return self.end_round_of_markers(cx);
         }
         self.last_examined = self.round_last_key.take();
         let Some(stop) = self.last_examined.as_ref().filter(|_| !self.is_page_full(cx)) else {
@@ -335,11 +381,26 @@ impl QueryOp {
         Ok(self.next_wakeup())
     }
 
+    /// Requests more markers, or the page's first rows if all are read.
+    fn end_round_of_markers(&mut self, cx: &mut Cx<'_>) -> Result<StepOutcome, ErrorBody> {
+        self.report_stale_entries(cx);
+        match (&mut self.plan.markers, self.round_last_key.take()) {
+            (Some(markers), Some(stop)) => markers.advance_past(&stop, self.plan.order),
+            (markers, _) => *markers = None,
+        }
+        cx.shrink_read_result_memory(&mut self.origin, 0);
+        let bytes = self.computed_entries.keys().map(Bytes::len).sum();
+        cx.reserve_read_result_memory(&mut self.origin, bytes)?;
+        self.request_next_rows(cx)?;
+        Ok(self.next_wakeup())
+    }
+
     fn add_if_matching(&mut self, candidate: CandidateRow) -> Result<(), ErrorBody> {
-        let CandidateRow { store_key, record, holders, read_result: got } = candidate;
-        let got = got.transpose()?.unwrap_or_default();
+        let CandidateRow { store_key, record, holders, read_result, .. } = candidate;
+        let (outcome, got) = read_result.expect("only candidates that were read are examined")?;
+        self.taken += 1;
         self.examined_bytes += reply_size(&got);
-        match self.plan.match_record(&store_key, &record, &got) {
+        match outcome {
             RowMatchOutcome::Hit
                 if self.plan.queried_index().is_some() && !self.hits.insert(record.clone()) => {}
             RowMatchOutcome::Hit => {
@@ -362,8 +423,10 @@ impl QueryOp {
                 }
             }
         }
-        self.page.examined += 1;
-        self.last_examined = Some(store_key);
+        if self.plan.markers.is_none() {
+            self.page.examined += 1;
+            self.last_examined = Some(store_key);
+        }
         Ok(())
     }
 
@@ -377,12 +440,12 @@ impl QueryOp {
 
     /// Starts gets for the next candidates that need one.
     fn read_candidates(&mut self, cx: &mut Cx<'_>) {
-        let first = self.page.examined as usize;
+        let first = self.taken;
         // Limit the read-ahead, because results are buffered until all earlier ones have arrived.
         let window = self.candidates.iter().zip(first..).take(CONCURRENT_GETS_MAX);
         for (candidate, number) in window.skip(self.next_to_read.saturating_sub(first)) {
             self.next_to_read = number + 1;
-            if candidate.read_result.is_some() {
+            if !candidate.needs_get {
                 continue;
             }
             self.read_count += 1;
@@ -401,26 +464,69 @@ impl QueryOp {
         number: usize,
         response: Response,
     ) -> Result<(), ErrorBody> {
-        let got = if let Response::Got(got) = response {
-            cx.reserve_read_result_memory(&mut self.origin, reply_size(&got))?;
-            Ok(got)
-        } else if let Response::Error(error) = response {
-            Err(error)
-        } else {
-            Err(ErrorBody::new(ErrorCode::Internal, "unexpected response type for a get"))
+        let at = number.checked_sub(self.taken).filter(|at| *at < self.candidates.len());
+        let Some(at) = at else {
+            return Ok(());
         };
-        let at = number.checked_sub(self.page.examined as usize);
-        if let Some(candidate) = at.and_then(|at| self.candidates.get_mut(at)) {
-            candidate.read_result = Some(got);
+        if let Response::Got(got) = response {
+            if self.plan.markers.is_none() {
+                cx.reserve_read_result_memory(&mut self.origin, reply_size(&got))?;
+            }
+            self.match_candidates(cx, at, got);
+        } else if let Response::Error(error) = response {
+            self.candidates[at].read_result = Some(Err(error));
+        } else {
+            return Err(ErrorBody::new(ErrorCode::Internal, "unexpected response type for a get"));
         }
         Ok(())
     }
 
-    /// Returns the page, with a cursor unless `last_examined` is `None`.
-    fn reply_with_page(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
+    /// Judges the candidate at `at`, and all later ones of the same record, by the values that were read.
+    fn match_candidates(&mut self, cx: &Cx<'_>, at: usize, got: GetReply) {
+        let Some(index) = self.plan.queried_index() else {
+            self.candidates[at].read_result = Some(Ok(match_item(got)));
+            return;
+        };
+        let record = self.candidates[at].record.clone();
+        let entries = self.plan.entries_of_record(index, &record, &got);
+        if self.plan.markers.is_some() {
+            self.computed_entries.extend(entries.first_match.map(|entry| (entry, record)));
+            // One more than a page can examine, so that it ends with a cursor.
+            if self.computed_entries.len() > cx.limits.query_records_max + 1 {
+                match self.plan.order {
+                    ScanOrder::Ascending => self.computed_entries.pop_last(),
+                    ScanOrder::Descending => self.computed_entries.pop_first(),
+                };
+            }
+            // The holders replace the marker by the record's entries if they can.
+            let is_stale = got.siblings.is_empty()
+                || SKIPPED_INDEX_ENTRIES.is_enabled_at_version(cx.cluster.cluster_format_version());
+            let outcome = if is_stale { RowMatchOutcome::Stale } else { RowMatchOutcome::Skip };
+            self.candidates[at].read_result = Some(Ok((outcome, GetReply::default())));
+            return;
+        }
+        let mut rows: Vec<_> =
+            self.candidates.range_mut(at..).filter(|row| row.record == record).collect();
+        // The values count once: for the first hit, or else for the first row.
+        let is_hit = |store_key| entries.match_row(store_key) == RowMatchOutcome::Hit;
+        let first_hit = rows.iter().position(|row| is_hit(&row.store_key));
+        rows.swap(0, first_hit.unwrap_or(0));
+        let mut got = Some(got);
+        for row in rows {
+            let outcome = entries.match_row(&row.store_key);
+            row.read_result = Some(Ok((outcome, got.take().unwrap_or_default())));
+        }
+    }
+
+    fn report_stale_entries(&mut self, cx: &mut Cx<'_>) {
         for (node, entries) in std::mem::take(&mut self.stale_entries) {
             cx.out.send(node, TrafficClass::Bulk, Message::StaleIndexEntries { entries });
         }
+    }
+
+    /// Returns the page, with a cursor unless `last_examined` is `None`.
+    fn reply_with_page(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
+        self.report_stale_entries(cx);
         let mut page = std::mem::take(&mut self.page);
         page.cursor = self.last_examined.as_ref().map(|key| self.plan.cursor_after(key));
         cx.out.emit_event(Event::Queried {
@@ -434,6 +540,21 @@ impl QueryOp {
     /// Returns the error for a round that has too few responses.
     fn no_quorum_error(&self, cx: &Cx<'_>) -> ErrorBody {
         let bucket = &self.plan.bucket.info.name;
+        if let Some(IndexInfo { name, .. }) = self.plan.queried_index()
+            && self.plan.markers.is_some()
+            && self.taken > CONCURRENT_GETS_MAX
+            && self.deadline <= cx.now.mono
+        {
+            let message = format!(
+                "index {name:?} of bucket {bucket:?} has no entries for {} or more values, and the \
+                 query could not read them all in time",
+                self.taken
+            );
+            return ErrorBody::new(ErrorCode::IndexBuilding, message).with_advice(
+                "Raise the timeout. After an upgrade, run `quorate cluster finalize`, which \
+                 completes the index. Otherwise split the arrays that have tens of thousands of terms",
+            );
+        }
         if !self.candidates.is_empty() {
             let message = format!(
                 "the replicas of an item in bucket {bucket:?} did not respond in time, or could not \
@@ -523,6 +644,11 @@ impl Operation for QueryOp {
     fn operation_flags(&self) -> OperationFlags {
         OperationFlags::cancellable_by_origin(self.origin)
     }
+}
+
+/// Decides whether an item of a collection belongs into the page.
+const fn match_item(got: GetReply) -> (RowMatchOutcome, GetReply) {
+    (if got.siblings.is_empty() { RowMatchOutcome::Skip } else { RowMatchOutcome::Hit }, got)
 }
 
 /// Deletes the index entries that a query has found stale, unless this node's own records have their terms.

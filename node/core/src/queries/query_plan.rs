@@ -1,5 +1,7 @@
 //! Checks a query, and turns its range and its cursor into a range of store keys.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use quorate_dynamo::{
     get::{ReadRules, start::build_read_rules},
@@ -96,6 +98,8 @@ pub(super) struct QueryPlan {
     full_range: StoreRange,
     page_range: StoreRange,
     pub(super) remaining: StoreRange,
+    /// The markers of unindexed values that are still to be read. They come before any row of `remaining`.
+    pub(super) markers: Option<StoreRange>,
 }
 
 impl QueryPlan {
@@ -140,6 +144,10 @@ impl QueryPlan {
             let position = CursorScope::Query(&full_range, order).decode_cursor(&request.cursor)?;
             remaining.advance_past(&[source.store_key_prefix(), position].concat().into(), order);
         }
+        let markers = match &source {
+            RowSource::Items(_) => None,
+            RowSource::Index(index) => Some(secondary_index::unindexed_range(index.id)),
+        };
         Ok(Self {
             bucket,
             source,
@@ -150,7 +158,13 @@ impl QueryPlan {
             full_range,
             page_range: remaining.clone(),
             remaining,
+            markers,
         })
+    }
+
+    /// Returns the range from which the next rows come.
+    fn next_range(&self) -> &StoreRange {
+        self.markers.as_ref().unwrap_or(&self.remaining)
     }
 
     pub(super) const fn queried_index(&self) -> Option<&IndexInfo> {
@@ -169,7 +183,7 @@ impl QueryPlan {
             }
             RowSource::Index(index) => (RangeReadPurpose::Index(index.id), EpochFence::Ring),
         };
-        ReadRange { kind, keys: self.remaining.clone(), order: self.order, limit, fence }
+        ReadRange { kind, keys: self.next_range().clone(), order: self.order, limit, fence }
     }
 
     /// Fails if the bucket or the index has been dropped since the query began.
@@ -195,44 +209,55 @@ impl QueryPlan {
     /// Returns the key of the record to which a row refers; `None` if the row is outside the requested range.
     pub(super) fn record_key_of_row(&self, store_key: &Bytes) -> Option<RecordKey> {
         match self.source {
-            _ if !self.remaining.contains(store_key) => None,
+            _ if !self.next_range().contains(store_key) => None,
             RowSource::Items(_) => RecordKey::parse_store_key(store_key),
             RowSource::Index(_) => secondary_index::record_key_of_entry(store_key),
         }
     }
 
-    /// Decides whether the record that was read for a row belongs into the page.
-    pub(super) fn match_record(
+    /// Computes the entries that a record has in `index`, from the values that were read.
+    pub(super) fn entries_of_record(
         &self,
-        store_key: &Bytes,
+        index: &IndexInfo,
         record: &RecordKey,
         got: &GetReply,
-    ) -> RowMatchOutcome {
-        let Some(index) = self.queried_index() else {
-            return if got.siblings.is_empty() {
-                RowMatchOutcome::Skip
-            } else {
-                RowMatchOutcome::Hit
-            };
-        };
+    ) -> RecordEntries {
         let values = got.siblings.iter().filter_map(|version| version.value.as_ref());
-        let entry_of = |term: Vec<u8>| {
-            (secondary_index::entry_key(index.id, &term, record), self.interval.contains(&term))
-        };
-        let entries: Vec<_> = values
-            .flat_map(|value| secondary_index::extract_terms(index, value))
-            .map(entry_of)
-            .collect();
-        if entries.iter().all(|(entry, _)| entry != store_key) {
-            return RowMatchOutcome::Stale;
+        let mut prefixes = BTreeMap::new();
+        for term in values.flat_map(|value| secondary_index::extract_terms(index, value)) {
+            let prefix = secondary_index::exact_term_key_prefix(index.id, &term);
+            *prefixes.entry(prefix).or_default() |= self.interval.contains(&term);
         }
+        let matching =
+            prefixes.iter().filter_map(|(prefix, is_match)| bool::then_some(*is_match, prefix));
+        let first = matching.min_by(|a, b| self.order.compare(a, b));
+        let record_key = record.store_key();
         // A record with several terms in the range is a hit only in the first page that has one of them.
-        let mut matching = entries.iter().filter_map(|(entry, is_match)| is_match.then_some(entry));
-        let is_new = matching.clone().all(|entry| self.page_range.contains(entry));
-        if is_new && matching.any(|entry| entry == store_key) {
-            RowMatchOutcome::Hit
-        } else {
-            RowMatchOutcome::Skip
+        let first_match = first
+            .map(|prefix| Bytes::from([&prefix[..], &record_key].concat()))
+            .filter(|entry| self.page_range.contains(entry));
+        RecordEntries { prefixes, record_key, first_match }
+    }
+}
+
+/// The index entries that the values of one record have.
+#[derive(Debug)]
+pub(super) struct RecordEntries {
+    /// Each entry without `record_key`, and whether it has a term that the query asks for.
+    prefixes: BTreeMap<Vec<u8>, bool>,
+    record_key: Bytes,
+    /// The first entry that the query asks for, unless it belongs to an earlier page.
+    pub(super) first_match: Option<Bytes>,
+}
+
+impl RecordEntries {
+    /// Decides whether a row of this record belongs into the page.
+    pub(super) fn match_row(&self, store_key: &[u8]) -> RowMatchOutcome {
+        let prefix = store_key.strip_suffix(&self.record_key[..]);
+        match prefix.and_then(|prefix| self.prefixes.get(prefix)) {
+            None => RowMatchOutcome::Stale,
+            Some(true) if self.first_match.is_some() => RowMatchOutcome::Hit,
+            Some(_) => RowMatchOutcome::Skip,
         }
     }
 }
@@ -249,14 +274,14 @@ pub(super) enum RowMatchOutcome {
 
 fn index_term_range(index: &IndexInfo, range: &QueryRange) -> Result<QueryInterval, ErrorBody> {
     let name = &index.name;
-    let skipped = Bytes::from_static(secondary_index::UNINDEXABLE_MARKER_TERM);
     if range.skipped {
         if [&range.eq, &range.prefix, &range.from, &range.to].into_iter().any(Option::is_some) {
             return Err(invalid_argument_error(
                 "skipped values have no term; leave out eq, prefix, from and to",
             ));
         }
-        return Ok(QueryInterval { low: skipped, high: None });
+        let low = Bytes::from_static(secondary_index::SKIPPED_MARKER_TERM);
+        return Ok(QueryInterval { low, high: None });
     }
     if index.kind == TermKind::Number && range.prefix.is_some() {
         return Err(invalid_argument_error(format!(
@@ -271,10 +296,11 @@ fn index_term_range(index: &IndexInfo, range: &QueryRange) -> Result<QueryInterv
             ))
         })
     })?;
-    // Exclude the entries of values that could not be indexed, which sort last.
+    // Exclude the markers, which sort last.
+    let markers = Bytes::from_static(secondary_index::UNINDEXED_MARKER_TERM);
     Ok(QueryInterval {
-        low: low.min(skipped.clone()),
-        high: high.into_iter().chain([skipped]).min(),
+        low: low.min(markers.clone()),
+        high: high.into_iter().chain([markers]).min(),
     })
 }
 

@@ -3,7 +3,8 @@
 use quorate_model::{
     gc_epoch::GcEpoch,
     versions::{
-        ClientPutOrDelete, HlcTimestamp, RetryStatus, VersionSet, WriteConstraints,
+        ClientPutOrDelete, HlcTimestamp, OP_ID_RETENTION_MS, RetryStatus, VersionSet,
+        WriteConstraints,
         mode::{ReadBeforeWriteRule, RetryHandling},
     },
 };
@@ -15,6 +16,12 @@ use crate::interface::validate::EventualWrite;
 impl EventualWrite {
     const fn pre_reads_like_get(&self) -> bool {
         matches!(self.effect.coordination_rules().pre_read, ReadBeforeWriteRule::LikeGet { .. })
+    }
+
+    /// True if the write must replace what its read has found, even if that is newer than the write: it has
+    /// passed a condition on that state, or would leave a fragment of a document.
+    const fn acts_on_current_state(&self) -> bool {
+        self.precondition.needs_quorum_read() || self.pre_reads_like_get() && self.value.is_none()
     }
 
     /// True if a read of R replicas sees every attempt of this write that was acknowledged in this site. If a
@@ -45,10 +52,12 @@ impl EventualWrite {
         // write then picks the same timestamp, so a later write replaces all its duplicates.
         let timestamp = timestamp
             .map(|timestamp| timestamp.min(HlcTimestamp::from_unix_ms(self.timing.issued_ms)));
-        let sent_ms = self.timing.sent_ms.unwrap_or(1);
         // If the cluster's time is unknown, use zero: no value then expires, and no operation id is
         // forgotten.
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
+        // A retry without a date is taken to be within the retry window.
+        let window_start_ms = now_ms.saturating_sub(OP_ID_RETENTION_MS);
+        let sent_ms = self.timing.sent_ms.unwrap_or_else(|| window_start_ms.max(1));
         let rules_of_write = self.effect.coordination_rules();
         let least_ms = if rules_of_write.may_be_backdated && self.timing.retry.may_be_retry() {
             0
@@ -60,8 +69,8 @@ impl EventualWrite {
         // If an overlapping quorum read found no earlier attempt, none was acknowledged in this site, so the
         // write may be ordered after everything that was read.
         let is_as_new = base.as_ref().is_some_and(|base| base.find_applied_op(self.op).is_none())
-            && self.pre_reads_like_get()
-            && self.read_quorum_sees_prior_attempts();
+            && (self.pre_reads_like_get() && self.read_quorum_sees_prior_attempts()
+                || self.acts_on_current_state());
         let version = ClientPutOrDelete {
             op: self.op,
             request_hash: self.request_hash,
@@ -97,8 +106,7 @@ impl EventualWrite {
             effect: self.effect.clone(),
             base,
             gc_epoch,
-            indexed_bucket: (!self.bucket.info.indexes.is_empty())
-                .then(|| self.bucket.info.clone()),
+            cluster_version: cx.cluster.cluster_format_version(),
             checks: WriteConstraints {
                 precondition: self.precondition.clone(),
                 disk_low: cx.cluster.host_status.disk_low,

@@ -98,15 +98,17 @@ impl AppliedWrite {
             unread_context: None,
             own_context: None,
             resent: write.timing.retry.is_resent(),
-            number: number.or_else(|| write.effect.coordination_rules().default_numeric_value),
+            number: number.or_else(|| {
+                let default = write.effect.coordination_rules().default_numeric_value;
+                default.filter(|_| version_set.live_values(0).next().is_none())
+            }),
         };
         if reply.lists_other_values()
             && PARTIAL_CONTEXTS.is_enabled_at_version(cluster.cluster_format_version())
         {
             let (mode, sent) = (version_set.mode_behavior(), (&write.effect, write.value.as_ref()));
             let own = mode.context_of_writer(context, write.op, &write.context, sent);
-            reply.own_context =
-                Some(if own.is_partial { seal(&own) } else { reply.context.clone() });
+            reply.own_context = Some(seal(&own));
         }
         reply
     }

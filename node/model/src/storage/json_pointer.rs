@@ -15,7 +15,7 @@ use serde_json::{Deserializer, value::RawValue};
 /// Why a pointer cannot be followed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum PointerLookupError {
-    /// The document is not JSON, or an object on the pointer's path has a name that is not Unicode.
+    /// The document is not JSON.
     #[error("{0}")]
     Syntax(String),
     /// The pointer asks for a field of a string, a number, a boolean, or an array with elements.
@@ -141,9 +141,16 @@ fn find_selected_child_values<'a>(
     parser.end()
 }
 
-/// A name in an object. It is copied only if it has escapes.
-#[derive(Deserialize)]
-struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
+/// Returns the content of a JSON string in UTF-8, in which an unpaired surrogate is encoded like a character.
+/// `None` for other types.
+pub(super) fn string_bytes(json: &RawValue) -> Option<Cow<'_, [u8]>> {
+    /// The content is copied only if it has escapes.
+    #[derive(Deserialize)]
+    struct Content<'a>(#[serde(borrow)] Cow<'a, [u8]>);
+
+    let text = Some(json.get()).filter(|text| text.starts_with('"'))?;
+    serde_json::from_str(text).ok().map(|Content(bytes)| bytes)
+}
 
 struct ChildValueVisitor<'b, 'a, 'p>(&'b mut [PointerPrefixGroup<'a, 'p>]);
 
@@ -155,8 +162,9 @@ impl<'a> Visitor<'a> for ChildValueVisitor<'_, 'a, '_> {
     }
 
     fn visit_map<A: MapAccess<'a>>(self, mut object: A) -> Result<(), A::Error> {
-        while let Some((FieldName(name), child)) = object.next_entry()? {
-            if let Some(group) = self.0.iter_mut().find(|group| group.name == name) {
+        while let Some((name, child)) = object.next_entry()? {
+            let name = string_bytes(name).unwrap_or_default();
+            if let Some(group) = self.0.iter_mut().find(|group| *group.name.as_bytes() == *name) {
                 group.child = Some(child);
             }
         }

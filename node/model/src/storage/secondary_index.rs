@@ -7,33 +7,50 @@
 //! A zero in a term is written as `0 ff`, so entries are ordered by term, and then as their records are.
 //! Entries are local to their node: they are never sent, hashed, hinted or backed up.
 //!
-//! A value that cannot be fully indexed gets the term [`UNINDEXABLE_MARKER_TERM`]. An ordinary query, with
-//! its usual guarantees, can therefore count and list such values.
+//! Two special terms sort after all others:
+//!
+//! - [`SKIPPED_MARKER_TERM`] marks a value that is not JSON, or whose field has the wrong type. An ordinary
+//!   query, with its usual guarantees, can therefore count and list such values.
+//! - [`UNINDEXED_MARKER_TERM`] stands for any entries of a value. Every query reads the records that have it.
+//!   It bounds the entries of a value with very many terms, and release 0.6.0 gives it to each value that it
+//!   does not index fully.
 //!
 //! The one invariant: once a node has built an index, it has *at least* the entries of all values that it
-//! stores. It may have more, because a query reads each record that an entry names.
+//! stores, or that marker. It may have more, because a query reads each record that an entry names.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::{Buf as _, Bytes};
+use quorate_ring::ClusterVersion;
 use quorate_wire::{IndexInfo, TermKind};
-use serde_json::value::RawValue;
+use serde_json::{Value, value::RawValue};
 
 use super::{
     command::{Table, Write},
     json_pointer,
     metadata_framing::MetadataFormat,
+    scan::StoreRange,
 };
-use crate::key::RecordKey;
+use crate::{
+    format_gate::SKIPPED_INDEX_ENTRIES,
+    key::{RecordKey, prefix_upper_bound},
+    limits::Limits,
+};
 
-/// A value has at most this many terms in one index. Further elements of an array are skipped.
-pub const TERMS_PER_VALUE_MAX: usize = 64;
 /// Terms are truncated to this many bytes in index entries. Queries recheck the full term in the record.
 pub const TERM_BYTES_MAX: usize = 256;
-/// Values larger than this many bytes are not indexed, and get [`UNINDEXABLE_MARKER_TERM`].
-pub const INDEXABLE_VALUE_BYTES_MAX: usize = 256 << 10;
-/// Marks values that cannot be fully indexed. Sorts last: no text or number term begins with this byte.
-pub const UNINDEXABLE_MARKER_TERM: &[u8] = &[0xff];
+/// Marks values that may lack entries. No text or number term begins with this byte.
+pub const UNINDEXED_MARKER_TERM: &[u8] = &[0xff];
+/// Marks values that are not JSON, or have a field or an element of the wrong type.
+pub const SKIPPED_MARKER_TERM: &[u8] = &[0xff, 1];
+/// Approximate memory of an index entry, in addition to its bytes.
+pub const ENTRY_OVERHEAD_BYTES: usize = 96;
+
+/// Release 0.6.0 indexes only values up to this size, and only this many elements of an array.
+const RELEASE_06_VALUE_BYTES_MAX: usize = 256 << 10;
+const RELEASE_06_TERMS_MAX: usize = 64;
+
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 // The first byte of the term of a number.
 const SIGN_NEGATIVE: u8 = 1;
@@ -94,23 +111,28 @@ fn read_index_ids(body: &mut &[u8]) -> Option<BTreeSet<u64>> {
     (0..body.try_get_u64_le().ok()?).map(|_| body.try_get_u64_le().ok()).collect()
 }
 
-/// Extracts the terms of a JSON value for one index, in an order-preserving byte encoding.
-pub fn extract_terms(index: &IndexInfo, value: &[u8]) -> Vec<Vec<u8>> {
-    terms_by_index(std::slice::from_ref(index), value).swap_remove(0)
+/// Extracts the distinct terms of a JSON value for one index, in an order-preserving byte encoding.
+pub fn extract_terms(index: &IndexInfo, value: &[u8]) -> BTreeSet<Vec<u8>> {
+    terms_by_index(std::slice::from_ref(index), value).next().unwrap_or_default().0
 }
 
-/// Returns the terms of a value in each of these indexes. The value is parsed once for all of them.
-pub fn terms_by_index(indexes: &[IndexInfo], value: &[u8]) -> Vec<Vec<Vec<u8>>> {
+/// Returns the terms of a value in each of these indexes, and the number of elements that they came from. The
+/// value is parsed once for all indexes.
+fn terms_by_index(
+    indexes: &[IndexInfo],
+    value: &[u8],
+) -> impl Iterator<Item = (BTreeSet<Vec<u8>>, usize)> {
     // An empty value (a set member) has nothing to index, and so does not count as skipped.
-    if value.is_empty() {
-        return vec![Vec::new(); indexes.len()];
-    }
-    if value.len() > INDEXABLE_VALUE_BYTES_MAX {
-        return vec![vec![UNINDEXABLE_MARKER_TERM.into()]; indexes.len()];
-    }
-    let pointers: Vec<&str> = indexes.iter().map(|index| index.pointer.as_str()).collect();
-    let fields = json_pointer::extract_fields(value, &pointers);
-    indexes.iter().zip(&fields).map(|(index, field)| terms_of_field(index, field)).collect()
+    let fields = if value.is_empty() {
+        vec![Ok(None); indexes.len()]
+    } else {
+        let pointers: Vec<&str> = indexes.iter().map(|index| index.pointer.as_str()).collect();
+        json_pointer::extract_fields(
+            value.strip_prefix(BYTE_ORDER_MARK).unwrap_or(value),
+            &pointers,
+        )
+    };
+    indexes.iter().zip(fields).map(|(index, field)| terms_of_field(index, &field))
 }
 
 fn array_elements(json: &RawValue) -> Option<Vec<&RawValue>> {
@@ -118,21 +140,24 @@ fn array_elements(json: &RawValue) -> Option<Vec<&RawValue>> {
 }
 
 /// A field that is missing or null has no term, and does not count as skipped.
-fn terms_of_field(index: &IndexInfo, field: &json_pointer::FieldLookup<'_>) -> Vec<Vec<u8>> {
+fn terms_of_field(
+    index: &IndexInfo,
+    field: &json_pointer::FieldLookup<'_>,
+) -> (BTreeSet<Vec<u8>>, usize) {
     let Ok(field) = *field else {
-        return vec![UNINDEXABLE_MARKER_TERM.into()];
+        return ([SKIPPED_MARKER_TERM.into()].into(), 0);
     };
-    let mut fields = field.and_then(array_elements).unwrap_or_else(|| Vec::from_iter(field));
-    fields.retain(|field| field.get() != "null");
-    let term = |field: &&RawValue| match index.kind {
-        TermKind::Text => Some(serde_json::from_str::<String>(field.get()).ok()?.into()),
-        TermKind::Number => encode_number_term(field),
-    };
-    let mut terms: Vec<_> = fields.iter().filter_map(term).take(TERMS_PER_VALUE_MAX).collect();
-    if terms.len() < fields.len() {
-        terms.push(UNINDEXABLE_MARKER_TERM.into());
+    let fields = field.and_then(array_elements).unwrap_or_else(|| Vec::from_iter(field));
+    // Insert one by one: `collect` would first hold all repetitions in memory.
+    let mut terms = BTreeSet::new();
+    for field in fields.iter().filter(|field| field.get() != "null") {
+        let term = match index.kind {
+            TermKind::Text => json_pointer::string_bytes(field).map(Vec::from),
+            TermKind::Number => encode_number_term(field),
+        };
+        terms.insert(term.unwrap_or_else(|| SKIPPED_MARKER_TERM.into()));
     }
-    terms
+    (terms, fields.len())
 }
 
 /// Encodes a query bound as a term. `None` if the index is numeric and `bound` is not a valid number.
@@ -207,13 +232,73 @@ pub fn record_key_of_entry(entry: &Bytes) -> Option<RecordKey> {
     RecordKey::parse_store_key(&entry.slice(8 + term + 2..))
 }
 
-/// Returns the entries of one value of a record.
-pub fn entries_of_value(indexes: &[IndexInfo], key: &RecordKey, value: &[u8]) -> Vec<Bytes> {
-    let mut entries = Vec::new();
-    for (index, terms) in indexes.iter().zip(terms_by_index(indexes, value)) {
-        entries.extend(terms.iter().map(|term| entry_key(index.id, term, key)));
+/// Returns the range of an index's entries with [`UNINDEXED_MARKER_TERM`].
+pub fn unindexed_range(index: u64) -> StoreRange {
+    let start = exact_term_key_prefix(index, UNINDEXED_MARKER_TERM);
+    StoreRange { end: prefix_upper_bound(&start), start: start.into() }
+}
+
+/// The indexes of a bucket, and all else that determines the entries of its records.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IndexRules {
+    /// The definitions of the indexes.
+    pub indexes: Arc<[IndexInfo]>,
+    /// See [`Limits::index_bytes_max`].
+    bytes_max: usize,
+    version: ClusterVersion,
+}
+
+impl IndexRules {
+    /// Returns the rules for these indexes in a cluster at `version`.
+    pub const fn new(indexes: Arc<[IndexInfo]>, limits: &Limits, version: ClusterVersion) -> Self {
+        Self { indexes, bytes_max: limits.index_bytes_max, version }
     }
-    entries
+
+    /// Returns how many bytes of entries each of a record's `values` may have in one index. Together they get
+    /// at most twice as many as a single value.
+    pub fn bytes_per_value(&self, values: usize) -> usize {
+        2 * self.bytes_max / values.max(2)
+    }
+
+    /// Returns the entries of one value of a record. In an index in which they would exceed `bytes_max`, the
+    /// value gets only [`UNINDEXED_MARKER_TERM`].
+    pub fn entries_of_value(&self, key: &RecordKey, value: &[u8], bytes_max: usize) -> Vec<Bytes> {
+        let mut entries = Vec::new();
+        for (index, (mut terms, elements)) in
+            self.indexes.iter().zip(terms_by_index(&self.indexes, value))
+        {
+            // Release 0.6.0 deletes the entries that it would not have written, but keeps its marker.
+            if !SKIPPED_INDEX_ENTRIES.is_enabled_at_version(self.version)
+                && (terms.remove(SKIPPED_MARKER_TERM) || may_release_06_skip(value, elements))
+            {
+                terms.insert(UNINDEXED_MARKER_TERM.into());
+            }
+            let bytes = |term: &Vec<u8>| {
+                ENTRY_OVERHEAD_BYTES + key.key.len() + term.len().min(TERM_BYTES_MAX)
+            };
+            if terms.iter().map(bytes).sum::<usize>() > bytes_max {
+                terms = [UNINDEXED_MARKER_TERM.into()].into();
+            }
+            entries.extend(terms.iter().map(|term| entry_key(index.id, term, key)));
+        }
+        entries
+    }
+}
+
+/// True if a value's entries have no [`UNINDEXED_MARKER_TERM`], and would get none for exceeding `bytes_max`.
+pub fn are_complete_within(entries: &[Bytes], bytes_max: usize) -> bool {
+    let is_marker = |entry: &Bytes| matches!(entry.get(8..10), Some([0xff, 0]));
+    let bytes = entries.iter().map(|entry| ENTRY_OVERHEAD_BYTES + entry.len());
+    bytes.sum::<usize>() <= bytes_max && !entries.iter().any(is_marker)
+}
+
+/// True if release 0.6.0 may not index all terms of a value, whose field has this many `elements`.
+fn may_release_06_skip(value: &[u8], elements: usize) -> bool {
+    value.len() > RELEASE_06_VALUE_BYTES_MAX
+        || elements > RELEASE_06_TERMS_MAX
+        || value.starts_with(BYTE_ORDER_MARK)
+        // Like that release, this parser rejects unpaired surrogates.
+        || value.contains(&b'\\') && serde_json::from_slice::<Value>(value).is_err()
 }
 
 /// Returns the write that stores an entry.
@@ -249,15 +334,23 @@ mod tests {
         assert_eq!(encode_term(TermKind::Number, b"five"), None);
     }
 
+    fn text_index(pointer: &str) -> IndexInfo {
+        IndexInfo { pointer: pointer.into(), ..IndexInfo::default() }
+    }
+
+    fn terms(pointer: &str, value: &str) -> Vec<Vec<u8>> {
+        extract_terms(&text_index(pointer), value.as_bytes()).into_iter().collect()
+    }
+
+    fn array_of(count: usize) -> String {
+        format!("{:?}", Vec::from_iter((0..count).map(|n| n.to_string())))
+    }
+
     #[test]
-    fn unindexable_values_are_indexed_under_marker_term() {
-        let index = IndexInfo { pointer: "/a/b".into(), ..IndexInfo::default() };
-        let of = |value: &str| extract_terms(&index, value.as_bytes());
+    fn values_of_wrong_type_are_marked_as_skipped() {
+        let of = |value: &str| terms("/a/b", value);
         assert_eq!(of(r#"{"a":{"b":"x"}}"#), [b"x"]);
-        assert_eq!(
-            of(r#"{"a":{"b":["x",1,null,["z"],"y"]}}"#),
-            [b"x", b"y", UNINDEXABLE_MARKER_TERM]
-        );
+        assert_eq!(of(r#"{"a":{"b":["x",1,null,[122],"y"]}}"#), [b"x", b"y", SKIPPED_MARKER_TERM]);
         for absent in
             [r#"{"a":{"b":null}}"#, r#"{"a":{"b":[]}}"#, r#"{"a":null}"#, r#"{"a":[ ]}"#, "{}", ""]
         {
@@ -268,20 +361,54 @@ mod tests {
             r#"{"a":[{"b":"x"}]}"#,
             r#"[{"a":{"b":"x"}}]"#,
             r#"{"a":"x"}"#,
-            r#"{"a":{"b":"\ud83d"}}"#,
-            r#"{"a":{"b":"x","\ud83d":1}}"#,
             "{",
             &"[".repeat(9_999),
-            &(" ".repeat(INDEXABLE_VALUE_BYTES_MAX) + "{}"),
         ] {
-            assert_eq!(of(unfit), [UNINDEXABLE_MARKER_TERM], "{unfit}");
+            assert_eq!(of(unfit), [SKIPPED_MARKER_TERM], "{unfit}");
         }
-        let array = |count| of(&format!(r#"{{"a":{{"b":{:?}}}}}"#, vec!["x"; count]));
-        assert_eq!(array(TERMS_PER_VALUE_MAX), [b"x"; TERMS_PER_VALUE_MAX]);
-        assert_eq!(
-            array(TERMS_PER_VALUE_MAX + 6)[TERMS_PER_VALUE_MAX..],
-            [UNINDEXABLE_MARKER_TERM]
-        );
+    }
+
+    #[test]
+    fn every_string_has_a_term_and_a_marker_until_finalizing_if_release_06_lacks_it() {
+        let key = RecordKey::new(1, BucketId(1), "k".into());
+        let entries = |value: &str, version| {
+            let rules = IndexRules::new([text_index("/a")].into(), &Limits::default(), version);
+            rules.entries_of_value(&key, value.as_bytes(), usize::MAX)
+        };
+        for (value, term, is_marked) in [
+            (r#"{"a":"\u0078"}"#, &b"x"[..], false),
+            (&format!(r#"{{"a":{}}}"#, array_of(64)), b"63", false),
+            (&format!(r#"{{"a":{}}}"#, array_of(65)), b"64", true),
+            (&format!(r#"{{"a":"x"{}}}"#, " ".repeat(300_000)), b"x", true),
+            ("\u{feff}{\"a\":\"x\"}", b"x", true),
+            (r#"{"a":"x","\ud83d":1}"#, b"x", true),
+            (r#"{"a":"x\ud83d"}"#, b"x\xed\xa0\xbd", true),
+            (r#"{"a":["x",1]}"#, b"x", true),
+        ] {
+            for (version, is_marked) in
+                [(ClusterVersion::V4, is_marked), (ClusterVersion::V5, false)]
+            {
+                let entries = entries(value, version);
+                assert!(entries.contains(&entry_key(0, term, &key)), "{value}");
+                let marker = entry_key(0, UNINDEXED_MARKER_TERM, &key);
+                assert_eq!(entries.contains(&marker), is_marked, "{value}");
+            }
+        }
+    }
+
+    #[test]
+    fn marker_replaces_entries_that_repeat_a_long_key_too_often() {
+        let rules =
+            IndexRules::new([text_index("")].into(), &Limits::default(), ClusterVersion::V5);
+        let entries = |key_bytes, siblings| {
+            let key = RecordKey::new(1, BucketId(1), vec![0; key_bytes].into());
+            let bytes_max = rules.bytes_per_value(siblings);
+            rules.entries_of_value(&key, array_of(3_000).as_bytes(), bytes_max)
+        };
+        assert_eq!(entries(10, 1).len(), 3_000);
+        for entries in [entries(4_000, 1), entries(10, 100)] {
+            assert!(matches!(&entries[..], [marker] if unindexed_range(0).contains(marker)));
+        }
     }
 
     proptest! {
@@ -321,10 +448,9 @@ mod tests {
 
     #[test]
     fn term_extraction_ignores_invalid_unrelated_fields() {
-        let index = IndexInfo { pointer: "/a~1b/1".to_owned(), ..IndexInfo::default() };
         let deep = "[".repeat(500) + &"]".repeat(500);
         let value =
             format!(r#" {{"bio":"\ud83d","n":1e400,"deep":{deep},"a/b":[0, ["x", 5, "y"]]}}"#);
-        assert_eq!(extract_terms(&index, value.as_bytes()), [b"x", b"y", UNINDEXABLE_MARKER_TERM]);
+        assert_eq!(terms("/a~1b/1", &value), [b"x", b"y", SKIPPED_MARKER_TERM]);
     }
 }

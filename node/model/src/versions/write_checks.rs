@@ -158,6 +158,9 @@ impl From<CounterRejection> for Rejection {
         match why {
             CounterRejection::AlreadyApplied | CounterRejection::OpIdReused => Self::OpIdReused,
             CounterRejection::TooOld => Self::TooOld,
+            CounterRejection::Overflow => {
+                Self::Invalid("the increment would overflow the counter's 64 bits".to_owned())
+            }
             CounterRejection::TooManyDuplicates => Self::CounterFull,
             CounterRejection::TooManyInFlight => Self::Limit(Limit::KeyQueue),
             CounterRejection::BehindContext => Self::BehindContext,

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_model::{
+    format_gate::COUNTER_WINDOW_TTL,
     storage::format,
     versions::{
         ClientPutOrDelete, ClientWriteOutcome, Dot, MergeOutcome, NewActorReason, OpId,
@@ -35,7 +36,7 @@ use super::{
     },
     local_record::{LocalRecord, StoredRecord, encode_as_local_record},
     record_location::Location,
-    size_limit::{check_index_entries_size, check_record_size},
+    size_limit::check_record_size,
 };
 
 /// The state that a write builds on.
@@ -172,10 +173,8 @@ impl Replica {
         &mut self,
         location: &Location,
         before: Option<&VersionSet>,
-        mut intent: Box<ClientWriteJob>,
+        intent: Box<ClientWriteJob>,
     ) -> Result<AppliedWrite, Rejection> {
-        let indexed_bucket = intent.indexed_bucket.take();
-        let values_max = intent.checks.siblings_bytes_max;
         // The mode consumes the write, so first take from it what step 3 needs.
         let write = &intent.write;
         let rules = intent.effect.coordination_rules();
@@ -192,10 +191,6 @@ impl Replica {
 
         match self.apply_write_by_mode(location, before, intent)? {
             ClientWriteOutcome::NewVersion { dot, version_set, rule } => {
-                if let Some(bucket) = indexed_bucket {
-                    let (key, after) = (&location.key, &version_set);
-                    check_index_entries_size(key, &bucket.indexes, before, after, values_max)?;
-                }
                 self.watermark.has_applied_retry |= is_resent;
                 let stranded = StrandedOps { watermark_ms, writers: &self.counters.writers };
                 if before
@@ -283,7 +278,10 @@ impl Replica {
             WriteEffect::EditDocument(edit) => {
                 document::write::apply(local, allocator, write, checks, edit)
             }
-            WriteEffect::Increment(increment) => {
+            WriteEffect::Increment(mut increment) => {
+                if !COUNTER_WINDOW_TTL.is_enabled_at_version(intent.cluster_version) {
+                    increment.bucket_ttl_ms = 0;
+                }
                 self.apply_counter_write(location, local, &write, checks, Some(increment))
             }
             WriteEffect::DeleteCounter => {

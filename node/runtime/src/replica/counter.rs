@@ -9,7 +9,7 @@ use quorate_model::{
         Actor, ClientPutOrDelete, ClientWriteOutcome, Dot, DotAllocator, NewActorReason,
         StrandedOps, VersionSet, WriterProgress,
         counter::{
-            Counter, CounterRejection, IncrementAckState, IncrementArgs, IncrementIdentity,
+            CounterRejection, IncrementAckState, IncrementArgs, IncrementIdentity,
             IncrementRetention, TtlWindowEnd,
         },
     },
@@ -88,17 +88,28 @@ impl CounterWriteState {
         let new_end = args.map_or(TtlWindowEnd::NEVER_EXPIRES, |args| {
             counter.new_ttl_window_end(write.now_ms, args.lifetime)
         });
+        let (amount, bucket_ttl_ms) = args.map_or((0, 0), |args| (args.amount, args.bucket_ttl_ms));
+        let may_continue = |actor| {
+            // Near the limit on duplicates, start a new subtotal, so that the old one keeps its increments'
+            // ids.
+            let nears_limit =
+                counter.unacked_exceed_duplicate_limit(actor, |dot| self.increment_ack_state(dot));
+            !nears_limit
+                && counter.subtotal_fits_ttl(actor, new_end, bucket_ttl_ms)
+                && (amount == 0 || counter.subtotal_has_room(actor, amount))
+        };
         let (actor, rule) =
-            self.choose_actor(allocator, location, gc_epoch, local, &counter, new_end)?;
+            self.choose_actor(allocator, location, gc_epoch, local, may_continue)?;
         let dot = if let Some(increment) = increment {
             if write.now_ms == 0 && local.is_some_and(VersionSet::can_expire) {
                 // Without the cluster's time, the increment might be added to a TTL window that has expired.
                 return Err(Rejection::Limit(Limit::ClocksCompared));
             }
+            counter.check_no_overflow(amount)?;
             if !counter.within_subtotal_limit(actor, self.subtotals_max) {
                 return Err(Rejection::CounterFull);
             }
-            counter.assign_subtotal_to_ttl_window(actor, new_end);
+            counter.assign_subtotal_to_ttl_window(actor, new_end, bucket_ttl_ms);
             self.writers.record(write.op);
             let stranded = StrandedOps { watermark_ms: write.watermark_ms, writers: &self.writers };
             let dot = counter.apply_increment(
@@ -127,16 +138,14 @@ impl CounterWriteState {
         Ok(ClientWriteOutcome::NewVersion { dot, version_set, rule })
     }
 
-    /// Picks the subtotal (actor) for a write that expires by `new_end`. Also returns the reason for a new
-    /// one.
+    /// Picks the subtotal (actor) for a write. Also returns the reason for a new one.
     fn choose_actor(
         &self,
         allocator: &mut DotAllocator,
         location: &Location,
         gc_epoch: GcEpoch,
         local: Option<&VersionSet>,
-        counter: &Counter,
-        new_end: TtlWindowEnd,
+        may_continue: impl Fn(Actor) -> bool,
     ) -> Result<(Actor, Option<NewActorReason>), Rejection> {
         let proof;
         let vector = if location.is_hint() {
@@ -154,12 +163,7 @@ impl CounterWriteState {
         let uuid = allocator.uuid();
         let vector = vector.filter(|vector| {
             let (epoch, _) = vector.newest_entry_of_node(uuid);
-            let actor = Actor { uuid, epoch };
-            // Near the limit on duplicates, start a new subtotal, so that the old one keeps its increments'
-            // ids.
-            let nears_limit =
-                counter.unacked_exceed_duplicate_limit(actor, |dot| self.increment_ack_state(dot));
-            !nears_limit && !counter.subtotal_expires_after(actor, new_end)
+            may_continue(Actor { uuid, epoch })
         });
         let actor = allocator.actor_for_write(vector);
         actor.map_err(|_| Rejection::Limit(Limit::EpochLease))

@@ -7,7 +7,7 @@ use quorate_model::{
     gc_epoch::GcEpoch,
     indexed_queue::IndexedQueue,
     limits::RECORD_METADATA_BYTES,
-    storage::{IoId, RecordKey, format::Record, record_chunks},
+    storage::{IoId, RecordKey, format::Record, record_chunks, secondary_index::IndexRules},
     versions::{
         ClientPutOrDelete, Dot, NewActorReason, VersionSet, VersionVector, WriteConstraints,
         counter::CompactedBase,
@@ -15,8 +15,7 @@ use quorate_model::{
         strong::Round,
     },
 };
-use quorate_ring::{NodeId, NodeUuid};
-use quorate_wire::{BucketInfo, IndexInfo};
+use quorate_ring::{ClusterVersion, NodeId, NodeUuid};
 use smallvec::SmallVec;
 
 use super::{
@@ -201,8 +200,8 @@ pub struct ClientWriteJob {
     pub gc_epoch: GcEpoch,
     /// The precondition and the limits that the write must meet.
     pub checks: WriteConstraints,
-    /// The bucket's settings if it has indexes, whose entries are limited too.
-    pub indexed_bucket: Option<Arc<BucketInfo>>,
+    /// Determines the formats that the new record may use.
+    pub cluster_version: ClusterVersion,
     /// True if the store is known to lack the key, so that the read is skipped.
     pub is_known_absent: bool,
     /// True if the write was sent before, so that its first attempt may be stranded.
@@ -302,7 +301,7 @@ pub enum Job {
     /// Applies the counter compaction that the owners have agreed on.
     CompactCounter(Box<CompactedBase>),
     /// Deletes a secondary index entry, unless the record still needs it. Produces no result.
-    DeleteIndexEntry(Bytes, Arc<[IndexInfo]>),
+    DeleteIndexEntry(Bytes, Box<IndexRules>),
     /// Paxos phase 1 on a strong key: promises to ignore rounds below this one.
     Promise(Round),
     /// Paxos phase 2 on a strong key: accepts a proposed state. The version vector is its base, as in

@@ -14,10 +14,10 @@ use quorate_model::{
         change_log::state_digest,
         expiry_gc_schedule::ScheduledTask,
         format::{self, AcceptorState, Record},
+        secondary_index::{ENTRY_OVERHEAD_BYTES, IndexRules},
     },
     versions::VersionSet,
 };
-use quorate_wire::IndexInfo;
 
 /// A hash that is computed on first use. Zero stands for "not yet", so such a hash is computed each time.
 #[derive(Debug)]
@@ -56,16 +56,14 @@ pub struct StoredRecord {
     pub(super) index_entries: OnceLock<CachedIndexEntries>,
 }
 
-/// A record's cached secondary index entries, with the index definitions that they were computed for.
+/// A record's cached secondary index entries, with the rules that they were computed for.
 #[derive(Clone, Debug)]
 pub(super) struct CachedIndexEntries {
-    pub(super) indexes: Arc<[IndexInfo]>,
+    pub(super) rules: IndexRules,
+    pub(super) bytes_per_value: usize,
     /// The entries of each value, in the order of the siblings.
     pub(super) by_value: Vec<Vec<Bytes>>,
 }
-
-/// Approximate memory of a cached index entry, in addition to its bytes.
-pub(super) const ENTRY_OVERHEAD_BYTES: usize = 96;
 
 impl StoredRecord {
     /// Pairs a record with its encoding. The caller must ensure that the two match.

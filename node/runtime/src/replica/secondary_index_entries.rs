@@ -7,12 +7,13 @@
 use std::{
     borrow::Cow,
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
 };
 
 use bytes::Bytes;
-use quorate_model::storage::{RecordKey, secondary_index};
-use quorate_wire::IndexInfo;
+use quorate_model::storage::{
+    RecordKey,
+    secondary_index::{self, IndexRules},
+};
 
 use super::{
     Replica,
@@ -27,40 +28,48 @@ impl LocalRecord {
     pub fn index_entries(
         &self,
         key: &RecordKey,
-        indexes: &Arc<[IndexInfo]>,
+        rules: &IndexRules,
         previous: Option<&Self>,
     ) -> BTreeSet<Bytes> {
         let Self::Present(stored) = self else {
             return BTreeSet::new();
         };
         let compute = || {
-            let cached = previous.and_then(|previous| previous.cached_index_entries(indexes));
+            let bytes_per_value = rules.bytes_per_value(sibling_values(stored).count());
+            let cached = previous.and_then(|old| old.cached_index_entries(rules, bytes_per_value));
             let entries_of = |value: &Bytes| match cached.as_ref().and_then(|all| all.get(value)) {
                 Some(entries) => entries.to_vec(),
-                None => secondary_index::entries_of_value(indexes, key, value),
+                None => rules.entries_of_value(key, value, bytes_per_value),
             };
             CachedIndexEntries {
-                indexes: Arc::clone(indexes),
+                rules: rules.clone(),
+                bytes_per_value,
                 by_value: sibling_values(stored).map(entries_of).collect(),
             }
         };
         let mut entries = Cow::Borrowed(stored.index_entries.get_or_init(compute));
-        if entries.indexes != *indexes {
+        if entries.rules != *rules {
             entries = Cow::Owned(compute());
         }
         entries.by_value.iter().flatten().cloned().collect()
     }
 
-    /// Returns the cached entries of each value.
+    /// Returns the cached entries of each value, if they are also right for a limit of `bytes_per_value`.
     fn cached_index_entries(
         &self,
-        indexes: &Arc<[IndexInfo]>,
+        rules: &IndexRules,
+        bytes_per_value: usize,
     ) -> Option<BTreeMap<&Bytes, &[Bytes]>> {
         let Self::Present(stored) = self else {
             return None;
         };
-        let cached = stored.index_entries.get().filter(|cached| cached.indexes == *indexes)?;
-        Some(sibling_values(stored).zip(cached.by_value.iter().map(Vec::as_slice)).collect())
+        let cached = stored.index_entries.get().filter(|cached| cached.rules == *rules)?;
+        let is_valid = |(_, entries): &(_, &[Bytes])| {
+            cached.bytes_per_value == bytes_per_value
+                || secondary_index::are_complete_within(entries, bytes_per_value)
+        };
+        let by_value = sibling_values(stored).zip(cached.by_value.iter().map(Vec::as_slice));
+        Some(by_value.filter(is_valid).collect())
     }
 }
 
@@ -70,16 +79,22 @@ fn sibling_values(stored: &StoredRecord) -> impl Iterator<Item = &Bytes> {
 }
 
 impl Replica {
+    /// True if a job or a write of this record is in progress.
+    pub fn is_key_busy(&self, key: &RecordKey) -> bool {
+        self.active_keys.contains_key(&key.into())
+    }
+
     /// Deletes an index entry that a query reported as stale, unless the local record needs it or is suspect.
+    /// The same batch writes all entries of the record, so a marker is replaced by those that it stood for.
     pub(super) fn drop_stale_index_entry(
         &mut self,
         io_ids: &mut u64,
         entry: &mut ActiveKey,
         location: &Location,
         stale: Bytes,
-        indexes: &Arc<[IndexInfo]>,
+        rules: &IndexRules,
     ) {
-        let needed = entry.latest.index_entries(&location.key, indexes, None);
+        let needed = entry.latest.index_entries(&location.key, rules, None);
         if !entry.latest.may_lack_writes() && !needed.contains(&stale) {
             self.store_latest_state(
                 io_ids,

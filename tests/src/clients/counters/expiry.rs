@@ -1,7 +1,7 @@
 //! Changes the TTL of the counter bucket, and tracks the expiry time assigned to each increment.
 
 use quorate_core::node::Node;
-use quorate_model::versions::counter::TtlWindowEnd;
+use quorate_model::{format_gate::COUNTER_WINDOW_TTL, versions::counter::TtlWindowEnd};
 use quorate_runtime::{cluster::buckets::Catalogue, effect::observability_event::Event};
 use quorate_wire::{BucketChange, BucketOptions};
 
@@ -57,12 +57,18 @@ impl World {
             && !self.strong.corrupt_nodes.contains(&node)
             && self.options.ring_interval.is_none()
             && self.options.node_loss.is_none();
+        let knows_window_ttl = self.counters.tombstone_age >= 60 * SECOND
+            && self.rings.since(0).all(|old| COUNTER_WINDOW_TTL.is_enabled_at_version(old.version));
+        let window =
+            self.counters.counters[counter].iter().filter(|other| other.expiries.contains(end));
+        let window_began = window.map(|other| other.began).min().filter(|_| knows_window_ttl);
         let applied = AppliedIncrement {
             expiry: *end,
             during_ms: self.true_ms(began)..=self.true_ms(self.now),
             ttls_ms: ttls_ms.collect(),
             node: &self.processes[node].name,
             knows_deletes_before: if has_its_records { began } else { 0 },
+            window_began_ms: window_began.map(|began| self.true_ms(began)),
         };
         let increments = &mut self.counters.counters[counter];
         let result = applied.check(increments, self.now);

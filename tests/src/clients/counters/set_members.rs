@@ -133,8 +133,10 @@ impl World {
             (1, 1..7) | (2, 6..19) => (WriteEffect::Expiry(end_ms), "", UpdateKind::Renew),
             _ => (WriteEffect::Member, "", UpdateKind::Add),
         };
+        let is_short_lived = member.is_multiple_of(3) && number % 5 == 4;
         let write = WriteRequest {
             value: Some(value.into()),
+            ttl_ms: is_short_lived.then_some(200),
             update,
             expires_at_ms: (update == UpdateKind::Renew).then_some(end_ms),
             ..self.counter_write(false, member)
@@ -143,6 +145,7 @@ impl World {
         members.all[member].writes.push(MemberWrite {
             began: self.now,
             effect,
+            is_short_lived,
             ..MemberWrite::default()
         });
         if number + 1 == WRITES_MAX {

@@ -1,10 +1,17 @@
-//! Counts how often a node parses a document for its indexes.
+//! The entries of indexes, and how often a node parses a document for them.
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_model::storage::{
-    Table, json_pointer::PARSED_BYTES, lost_range::LostTokenRange, secondary_index,
+    Table, Write, cluster_state::META_CONFIG_KEY, json_pointer::PARSED_BYTES,
+    lost_range::LostTokenRange, secondary_index,
 };
-use quorate_wire::{BucketChange, IndexInfo, Response};
+use quorate_ring::ClusterVersion;
+use quorate_wire::{
+    BucketChange, IndexInfo, MaintenanceRequest, QueryRange, QueryRequest, QuerySource, Request,
+    Response,
+};
 
 use crate::node::fixture::Fixture;
 
@@ -82,31 +89,97 @@ fn value_is_parsed_once_for_all_indexes() {
     assert_eq!(parses_and_entries(&fixture), (0, 8), "one of the siblings");
 }
 
+/// Returns the keys of all pages of a query for the terms in `from..to` in the index `a`.
+fn find(fixture: &mut Fixture, from: &str, to: &str, reverse: bool) -> String {
+    let bound = |text: &str| Some(Bytes::copy_from_slice(text.as_bytes()));
+    let mut keys = String::new();
+    let mut next = Some(Bytes::new());
+    while let Some(cursor) = next {
+        let request = fixture.request(Request::Query(QueryRequest {
+            bucket: "default".to_owned(),
+            source: QuerySource::Index("a".to_owned()),
+            range: QueryRange { from: bound(from), to: bound(to), ..QueryRange::default() },
+            reverse,
+            cursor,
+            limit: 2,
+            r: None,
+            timeout_ms: 4_000,
+        }));
+        let Some(Response::Query(page)) = fixture.reply_for(request) else { panic!("no page") };
+        keys.extend(page.items.iter().map(|item| char::from(item.key[0])));
+        next = page.cursor.clone();
+    }
+    keys
+}
+
+/// Writes a document whose field `a` has each of these letters as a term.
+fn put_terms(fixture: &mut Fixture, key: &str, letters: &str) {
+    let terms = Vec::from_iter(letters.chars().map(String::from));
+    let value = format!(r#"{{"a":{terms:?}{:DOCUMENT_BYTES$}}}"#, "");
+    let request = fixture.put(key, |write| write.value = Some(value.into()));
+    fixture.expect_written(request);
+}
+
 #[test]
-fn index_entries_of_siblings_are_limited() {
+fn values_with_too_many_terms_for_entries_are_found_in_order() {
+    let mut fixture = Fixture::new(1);
+    fixture.advance_ms(5_000);
+    // Room for two entries per value, and for fewer computed entries than there are matches.
+    fixture.node.shared.cluster.limits.index_bytes_max = 250;
+    fixture.node.shared.cluster.limits.query_records_max = 1;
+    fixture.node.shared.cluster.limits.query_fetch_max = 2;
+    put_terms(&mut fixture, "2", "btuv");
+    create_indexes(&mut fixture, "a");
+    for (key, letters) in [("1", "a"), ("3", "cx"), ("4", "dpq"), ("5", "emn"), ("6", "f")] {
+        put_terms(&mut fixture, key, letters);
+    }
+    assert_eq!(fixture.table_contents(Table::Index).len(), 7);
+    assert_eq!(find(&mut fixture, "a", "z", false), "123456");
+    assert_eq!(find(&mut fixture, "a", "z", true), "324561");
+    assert_eq!(find(&mut fixture, "n", "q", false), "54");
+}
+
+#[test]
+fn query_reads_record_once_for_adjacent_terms() {
     let mut fixture = Fixture::new(1);
     fixture.advance_ms(5_000);
     create_indexes(&mut fixture, "a");
-    let key = "k".repeat(4_000);
-    let put = |fixture: &mut Fixture, context: Option<Bytes>| {
-        fixture.put(&key, |write| {
-            write.value = Some(format!(r#"{{"a":{:?}}}"#, ["x"; 64]).into());
-            write.context = context;
-        })
+    put_terms(&mut fixture, "1", "abcdefghijklmn");
+    PARSED_BYTES.set(0);
+    assert_eq!(find(&mut fixture, "a", "z", false), "1");
+    assert_eq!(parses_and_entries(&fixture), (3, 14), "rounds of 2, 4 and 8 entries");
+}
+
+#[test]
+fn values_that_release_06_has_skipped_get_entries_after_finalizing() {
+    let mut fixture = Fixture::new(1);
+    fixture.advance_ms(5_000);
+    create_indexes(&mut fixture, "a");
+    let id = fixture.node.shared.cluster.catalogue.find("default").unwrap().info.indexes[0].id;
+    let mut unfinalized = fixture.config();
+    unfinalized.version = ClusterVersion::V4;
+    fixture.write_to_disk(vec![Write::put_meta(META_CONFIG_KEY, unfinalized.to_bytes().into())]);
+    fixture.restart();
+    fixture.advance_ms(5_000);
+    let document = format!(r#"{{"a":"x"{}}}"#, " ".repeat(256 << 10));
+    let entry = |fixture: &Fixture, key: &str, term| {
+        secondary_index::entry_key(id, term, &fixture.record_key(key))
     };
-    let first = put(&mut fixture, None);
-    let context = fixture.expect_written(first).context.clone();
-    for _ in 0..9 {
-        let sibling = put(&mut fixture, None);
-        fixture.expect_written(sibling);
+    let keys = Vec::from_iter(('0'..='Z').map(String::from));
+    for key in &keys {
+        fixture.store_raw_record(key, fixture.record_written_by_peer(key, &document));
+        let marker = entry(&fixture, key, secondary_index::UNINDEXED_MARKER_TERM);
+        fixture.write_to_disk(vec![secondary_index::put_entry(marker)]);
     }
-    // Lower the limit to simulate a record that a merge has made too large.
-    fixture.node.shared.cluster.limits.siblings_bytes_max = 10_000;
-    let grown = put(&mut fixture, None);
-    let reply = fixture.reply_for(grown);
-    assert!(matches!(reply, Some(Response::Error(error)) if error.message.contains("index_bytes")));
-    let replaced = put(&mut fixture, Some(context));
-    fixture.expect_written(replaced);
+    let marked = fixture.table_contents(Table::Index);
+    assert_eq!(find(&mut fixture, "y", "z", false), "");
+    fixture.advance_ms(5_000);
+    assert_eq!(fixture.table_contents(Table::Index), marked);
+
+    fixture.request(MaintenanceRequest::Finalize.with_timeout(5_000));
+    fixture.advance_ms(5_000);
+    let entries = BTreeSet::from_iter(keys.iter().map(|key| entry(&fixture, key, b"x")));
+    assert!(fixture.table_contents(Table::Index).into_iter().map(|(entry, _)| entry).eq(entries));
 }
 
 #[test]
@@ -127,7 +200,7 @@ fn index_term_extraction_parses_value_once() {
     let index = IndexInfo { pointer: "/a".into(), ..IndexInfo::default() };
     let document = format!("{{{:DOCUMENT_BYTES$}}}", r#""a":"x""#);
     PARSED_BYTES.set(0);
-    assert_eq!(secondary_index::extract_terms(&index, document.as_bytes()), [b"x"]);
+    assert_eq!(secondary_index::extract_terms(&index, document.as_bytes()), [b"x".to_vec()].into());
     assert_eq!(PARSED_BYTES.take() / DOCUMENT_BYTES, 1);
 }
 

@@ -209,6 +209,8 @@ fn query_fails_fast_while_too_many_owners_build_index() {
 fn index_query_finds_item_indexed_on_one_replica_and_reports_stale_entries() {
     let mut fixture = with_items("a");
     let page = query(&mut fixture, use_index);
+    // The first round finds no markers of unindexed values.
+    reply(&mut fixture, |_| {});
     let read = fixture.take_range_reads().remove(0);
     let RangeReadPurpose::Index(id) = read.request.kind else { panic!("{read:?}") };
     let record = RecordKey::parse_store_key(&fixture.table_contents(Table::Objects)[0].0).unwrap();

@@ -1,14 +1,15 @@
 //! The encoding of a counter.
 //!
 //! ```text
-//! subtotals:  actor | newest state | deleted state | window end | dedup horizon
+//! subtotals:  actor | (0, window TTL)? | newest state | deleted state | window end | dedup horizon
 //!             | recent: (n, id, amount, time)
 //! duplicates: id | amount | time | dots
 //! base:       (end, sum) of each window | actors | time | round
 //! voted_round | base_deleted | deleted_ms | expired_until
 //! ```
 //!
-//! The `n` and time of each recent increment are stored as differences from the previous increment.
+//! The `n` and time of each recent increment are stored as differences from the previous increment. The
+//! newest state begins with an `n` above zero, so a zero announces the window's TTL.
 
 use bytes::{BufMut as _, BytesMut};
 
@@ -88,6 +89,10 @@ pub(super) fn read_counter(reader: &mut Reader<'_>) -> Result<Counter, Malformed
 }
 
 fn put_subtotal(out: &mut BytesMut, subtotal: &Subtotal) {
+    if subtotal.window_ttl_ms != 0 {
+        out.put_u8(0);
+        put_varint(out, subtotal.window_ttl_ms);
+    }
     for tally in [subtotal.current, subtotal.deleted] {
         put_varint(out, tally.n);
         put_signed_varint(out, tally.total);
@@ -105,6 +110,12 @@ fn put_subtotal(out: &mut BytesMut, subtotal: &Subtotal) {
 }
 
 fn read_subtotal(reader: &mut Reader<'_>) -> Result<Subtotal, Malformed> {
+    let mut ahead = *reader;
+    let mut window_ttl_ms = 0;
+    if ahead.read_byte()? == 0 {
+        window_ttl_ms = Some(ahead.read_varint()?).filter(|ms| *ms != 0).ok_or(Malformed)?;
+        *reader = ahead;
+    }
     let mut tally = || {
         let n = reader.read_varint()?;
         let total = reader.read_signed_varint()?;
@@ -122,8 +133,14 @@ fn read_subtotal(reader: &mut Reader<'_>) -> Result<Subtotal, Malformed> {
         at_ms = at_ms.wrapping_add_signed(reader.read_signed_varint()?);
         Ok(RecentIncrement { n, increment, at_ms })
     })?;
-    let subtotal =
-        Subtotal { current, deleted, window_end, recent: recent.into(), dedup_horizon_ms };
+    let subtotal = Subtotal {
+        current,
+        deleted,
+        window_end,
+        window_ttl_ms,
+        recent: recent.into(),
+        dedup_horizon_ms,
+    };
     (current.n > 0).then_some(subtotal).ok_or(Malformed)
 }
 

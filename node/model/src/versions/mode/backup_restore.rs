@@ -94,6 +94,7 @@ impl RestorePayload {
                 lifetime: TtlWindowLifetime::Until(
                     request.expires_at_ms.map_or(TtlWindowEnd::NEVER_EXPIRES, TtlWindowEnd),
                 ),
+                bucket_ttl_ms: 0,
             }),
             Mode::Document => {
                 RestoreMethod::Document(ConflictTree::new(&restore.conflicts, limits)?)

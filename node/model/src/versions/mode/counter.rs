@@ -72,6 +72,11 @@ fn write_effect_for_request(
             Ok(WriteEffect::Increment(IncrementArgs {
                 amount: parse_increment_amount(request)?,
                 lifetime: ttl_window_lifetime(bucket, request),
+                bucket_ttl_ms: match (request.ttl_ms.or(request.expires_at_ms), bucket.ttl_ms) {
+                    (Some(_), _) => 0,
+                    (None, 0) => u64::MAX,
+                    (None, ttl_ms) => ttl_ms,
+                },
             }))
         }
         UpdateKind::Set | UpdateKind::Add => {
@@ -151,7 +156,7 @@ impl RecordModeBehavior for Counter {
     }
 
     fn numeric_value(&self) -> Option<i64> {
-        self.value()
+        self.value()?.try_into().ok()
     }
 
     fn expires_at_ms(&self, _: &VersionSet) -> Option<u64> {

@@ -129,7 +129,7 @@ pub struct WriteCoordinationRules {
     pub uses_first_attempt_time: bool,
     /// True if the write's time may precede its operation id's. `salvage` backdates writes to lose conflicts.
     pub may_be_backdated: bool,
-    /// The number to put in the response if the key has no numeric value.
+    /// The number to put in the response if the key has no value.
     pub default_numeric_value: Option<i64>,
     /// True if the number in the response comes from [`RecordModeBehavior::count_changed_fields`].
     pub counts_changes: bool,
@@ -241,14 +241,19 @@ pub trait RecordModeBehavior {
         &self,
         whole: Context,
         op: OpId,
-        _read: &Context,
-        _sent: (&WriteEffect, Option<&Bytes>),
+        read: &Context,
+        (effect, sent): (&WriteEffect, Option<&Bytes>),
     ) -> Context {
         // A counter's response shows its whole state, the sum.
         if self.has_computed_value() {
             return whole;
         }
-        Context { seen_ops: [op].into_iter().collect(), ..whole }.into_partial()
+        let is_renewal = *effect == WriteEffect::Renew;
+        if is_renewal && !read.is_empty() {
+            return read.clone();
+        }
+        let own = Context { seen_ops: [op].into_iter().collect(), ..whole }.into_partial();
+        if is_renewal || sent.is_none() { Context { values_hash: 0, ..own } } else { own }
     }
 
     /// Hashes a visible value. Long polls compare these hashes to detect a change.
@@ -259,7 +264,7 @@ pub trait RecordModeBehavior {
         )
     }
 
-    /// Returns the key's value for the response to a write, if the key is a counter.
+    /// Returns the key's value for the response to a write, if the key is a counter within 64 bits.
     fn numeric_value(&self) -> Option<i64> {
         None
     }

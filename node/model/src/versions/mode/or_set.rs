@@ -1,8 +1,11 @@
 //! Members of sets: an observed-remove set (OR-set) whose tags are the operation ids of the adds.
 //!
 //! An add is a blind put of the empty value. A remove that has seen one copy of a retried add removes all its
-//! copies. An add must therefore not replace earlier adds: if it is a retry that was already removed, adds
-//! that no remove has seen would be lost with it. They stay as siblings instead, and readers see one.
+//! copies. An add must therefore not replace earlier adds freely: if another copy of it is removed, adds that
+//! no remove has seen would be lost with it. They stay as siblings instead, and readers see one.
+//!
+//! An add replaces only those that it outlives, and that precede all its copies: earlier adds of its own
+//! writer, and adds that have reached every replica. So a member exists until its last add expires.
 
 use std::cmp::Reverse;
 
@@ -16,9 +19,9 @@ use crate::versions::{
     write_checks::{Rejection, WriteConstraints},
 };
 
-/// The number of newest adds kept for each set member. Dropping an older add has a visible effect only if
-/// removes cover all of these newer ones.
-const ADDS_PER_MEMBER_MAX: usize = 8;
+/// The most adds kept for a set member. Dropping a further one has a visible effect only if all of these
+/// were also applied by a coordinator that lacked it, and are removed there.
+const ADDS_PER_MEMBER_MAX: usize = 64;
 
 /// Applies an add to `local`, the merged state of its item.
 pub fn add(
@@ -80,24 +83,25 @@ impl VersionSet {
         })
     }
 
-    /// Returns a copy without the adds that `add` replaces: the oldest beyond the limit, and earlier ones
-    /// that would outlive it. Returns `None` if there are none.
+    /// Returns a copy without the adds that `add` replaces, and without the first to expire beyond the limit.
+    /// Returns `None` if there are none.
     #[must_use]
     pub(crate) fn without_old_adds(&self, add: &ClientPutOrDelete) -> Option<Self> {
-        let mut adds: Vec<_> = self
-            .siblings
-            .iter()
-            .filter(|(_, existing)| existing.is_set_membership_marker())
-            .collect();
-        adds.sort_by_key(|(_, existing)| Reverse(existing.sort_key_by_time_added()));
-        let mut replaced = adds.split_off(adds.len().min(ADDS_PER_MEMBER_MAX - 1));
-        // The latest add sets the member's TTL.
-        replaced.extend(adds.into_iter().filter(|(_, existing)| {
-            let is_earlier = existing.sort_key_by_time_added()
-                < (add.op.first_sent_ms(add.written_at_ms), add.op);
-            is_earlier
-                && add.expires_at_ms.is_some_and(|end_ms| end_ms < existing.expiry_or_max_ms())
-        }));
+        let op = add.op.hash();
+        let is_replaced = |existing: &Sibling| {
+            let precedes = existing.written_at_ms < add.op_id_clock_ms()
+                || op.is_later_op_of_same_writer(existing.op.hash());
+            precedes && existing.expiry_or_max_ms() <= add.expires_at_ms.unwrap_or(u64::MAX)
+        };
+        let adds = self.siblings.iter().filter(|(_, existing)| existing.is_set_membership_marker());
+        let (mut replaced, mut kept): (Vec<_>, Vec<_>) =
+            adds.partition(|(_, existing)| is_replaced(existing));
+        if kept.len() >= ADDS_PER_MEMBER_MAX {
+            kept.sort_by_key(|(_, existing)| {
+                Reverse((existing.expiry_or_max_ms(), existing.sort_key_by_time_added()))
+            });
+            replaced.extend(&kept[ADDS_PER_MEMBER_MAX - 1..]);
+        }
         self.without_versions(&replaced)
     }
 }

@@ -64,8 +64,9 @@ fn renew(
 
 #[test]
 fn set_remove_deletes_retried_adds_but_not_unseen_add() {
-    for (earlier, retried, is_unseen) in
-        (0..20).flat_map(|n| [(n, 1, false), (n, 20, false), (n, 7, true)])
+    for (earlier, retried, is_unseen) in [0, 1, 7, 8, 49]
+        .into_iter()
+        .flat_map(|n| [(n, 1, false), (n, 70, false), (n, 8, true), (n, 63, true)])
     {
         let [mut one, mut other] = [1, 2].map(dot_allocator);
         let mut near =
@@ -78,7 +79,7 @@ fn set_remove_deletes_retried_adds_but_not_unseen_add() {
             far = add(&far, &mut other, id, None);
             near = add(&near, &mut one, id, None);
         }
-        assert!(far.siblings().len() <= 8);
+        assert!(far.siblings().len() <= 64);
         assert_eq!(expiries(&far), [None]);
         let removed = put(Some(&near), &mut one, 200, &[&near], None);
         assert_eq!(expiries(&merge_of(&removed, &far)).len(), usize::from(is_unseen));
@@ -86,13 +87,27 @@ fn set_remove_deletes_retried_adds_but_not_unseen_add() {
 }
 
 #[test]
-fn set_member_ttl_follows_latest_add() {
+fn set_member_lasts_as_long_as_its_longest_add() {
     let mut dot_allocator = dot_allocator(1);
-    let mut state = add(&VersionSet::new(), &mut dot_allocator, 1, None);
-    for (id, end_ms, expected_ms) in [(3, 5, 5), (4, 9, 9), (2, 1, 9)] {
-        state = add(&state, &mut dot_allocator, id, Some(NOW_MS + end_ms));
-        assert_eq!(expiries(&state), [Some(NOW_MS + expected_ms)]);
+    let mut state = add(&VersionSet::new(), &mut dot_allocator, 1, Some(NOW_MS + 900));
+    for id in 2..100 {
+        state = add(&state, &mut dot_allocator, id, Some(NOW_MS + 5));
+        assert_eq!(expiries(&state), [Some(NOW_MS + 900)]);
     }
+    assert_eq!(expiries(&add(&state, &mut dot_allocator, 100, None)), [None]);
+}
+
+#[test]
+fn set_add_replaces_adds_that_have_reached_all_replicas() {
+    let state = add(&VersionSet::new(), &mut dot_allocator(1), 1, None);
+    let is_replaced = |watermark_ms, expires_at_ms| {
+        let add = fixtures::write(2, Some(""));
+        let add = ClientPutOrDelete { now_ms: NOW_MS + 9, watermark_ms, expires_at_ms, ..add };
+        state.without_old_adds(&add).is_some()
+    };
+    assert!(is_replaced(NOW_MS + 1, None));
+    assert!(!is_replaced(NOW_MS, None));
+    assert!(!is_replaced(NOW_MS + 1, Some(NOW_MS + 99)));
 }
 
 #[test]

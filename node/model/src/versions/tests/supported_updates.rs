@@ -12,6 +12,7 @@ fn bucket_modes_reject_unsupported_updates_with_reason() {
     let add_five = WriteEffect::Increment(IncrementArgs {
         amount: 5,
         lifetime: TtlWindowLifetime::Until(TtlWindowEnd::NEVER_EXPIRES),
+        bucket_ttl_ms: u64::MAX,
     });
     for (mode, update, expected) in [
         (Mode::Siblings, UpdateKind::Set, Ok(WriteEffect::AddSibling)),

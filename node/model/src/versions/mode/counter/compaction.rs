@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::{
     duplicates::{DuplicateEntry, feed_entry_to_hasher},
-    state::{CompactedBase, CompactionRound, Counter, Subtotal},
+    state::{CompactedBase, CompactionRound, Counter, Subtotal, TtlWindowSums},
 };
 use crate::{sorted_set::SortedSet, versions::dot::Actor};
 
@@ -44,7 +44,7 @@ impl Counter {
         };
         let actors = self.idle_actors(upto_ms).filter(|actor| !is_open(*actor)).collect();
         let mut base = CompactedBase { actors, upto_ms, ..CompactedBase::default() };
-        base.sums = self.sums_by_ttl_window(self.subtotals_to_compact(&base), upto_ms);
+        base.sums = self.sums_to_compact(&base)?;
         let is_new = !base.actors.is_empty() || self.duplicates_to_compact(&base).next().is_some();
         is_new.then_some(base)
     }
@@ -68,6 +68,12 @@ impl Counter {
         base.actors.iter().filter_map(|actor| self.subtotals.get(actor))
     }
 
+    /// Returns the sums of all that `base` replaces. `None` if one of them does not fit in 64 bits.
+    fn sums_to_compact(&self, base: &CompactedBase) -> Option<TtlWindowSums> {
+        let sums = self.sums_by_ttl_window(self.subtotals_to_compact(base), base.upto_ms);
+        sums.into_iter().map(|(end, sum)| Some((end, sum.try_into().ok()?))).collect()
+    }
+
     fn duplicates_to_compact(&self, base: &CompactedBase) -> impl Iterator<Item = DuplicateEntry> {
         let duplicates = self.duplicates.iter();
         duplicates.filter(|(_, duplicate)| duplicate.at_ms <= base.upto_ms)
@@ -77,7 +83,7 @@ impl Counter {
     #[must_use]
     pub fn compaction_input_hash(&self, base: &CompactedBase) -> Option<u128> {
         let idle: SortedSet<Actor> = self.idle_actors(base.upto_ms).collect();
-        let sums = self.sums_by_ttl_window(self.subtotals_to_compact(base), base.upto_ms);
+        let sums = self.sums_to_compact(base)?;
         if !base.actors.iter().all(|actor| idle.contains(actor)) || sums != base.sums {
             return None;
         }

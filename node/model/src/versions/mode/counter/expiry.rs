@@ -1,14 +1,16 @@
 //! Counter expiry. Each increment gets an expiry time when it is applied, and that time never changes.
 //!
 //! The increments that expire together form a *window*. A counter usually has one. It has more if two nodes
-//! started counting concurrently, or if the TTL was shortened. A single expiry time per counter would be
+//! started counting concurrently, or if the TTL has changed. A single expiry time per counter would be
 //! wrong: a merge would carry the counts of an expired window into the next one.
+
+use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
 
 use super::{
     duplicates::DuplicateIncrementDots,
-    state::{Counter, Subtotal, TtlWindowEnd, TtlWindowSums},
+    state::{Counter, Subtotal, TtlWindowEnd},
 };
 use crate::versions::dot::{Actor, Dot};
 
@@ -19,6 +21,8 @@ pub struct IncrementArgs {
     pub amount: i64,
     /// The lifetime of the new TTL window, if this increment starts one.
     pub lifetime: TtlWindowLifetime,
+    /// The bucket's TTL in milliseconds, or `u64::MAX` if it has none. Zero if `lifetime` has another source.
+    pub bucket_ttl_ms: u64,
 }
 
 /// The lifetime of a counter's new TTL window: the group of increments that expire together.
@@ -33,7 +37,7 @@ pub enum TtlWindowLifetime {
 impl Counter {
     /// Returns the sum of each TTL window, excluding increments that are deleted or known to have expired.
     #[must_use]
-    pub fn live_sums_by_ttl_window(&self) -> TtlWindowSums {
+    pub fn live_sums_by_ttl_window(&self) -> BTreeMap<TtlWindowEnd, i128> {
         self.sums_by_ttl_window(self.subtotals.values(), u64::MAX)
     }
 
@@ -43,23 +47,20 @@ impl Counter {
         &self,
         subtotals: impl Iterator<Item = &'a Subtotal>,
         upto_ms: u64,
-    ) -> TtlWindowSums {
-        let mut sums = TtlWindowSums::new();
+    ) -> BTreeMap<TtlWindowEnd, i128> {
+        let mut sums = BTreeMap::new();
+        let mut add = |end: TtlWindowEnd, amount: i128| *sums.entry(end).or_default() += amount;
         if self.base_deleted < self.base.round {
-            sums.clone_from(&self.base.sums);
+            self.base.sums.iter().for_each(|(end, sum)| add(*end, (*sum).into()));
         }
-        let mut add = |end: TtlWindowEnd, amount: i64| {
-            let sum = sums.entry(end).or_default();
-            *sum = sum.wrapping_add(amount);
-        };
         for subtotal in subtotals.filter(|subtotal| subtotal.is_live()) {
-            add(subtotal.window_end, subtotal.total_minus_deleted());
+            add(subtotal.window_end, subtotal.total_minus_deleted().into());
         }
         let duplicates = self.duplicates.entries_applied_repeatedly().iter();
         for (increment, duplicate) in duplicates.filter(|(_, duplicate)| duplicate.at_ms <= upto_ms)
         {
             for end in self.duplicate_increment_expiries(duplicate) {
-                add(end, increment.amount.wrapping_neg());
+                add(end, -i128::from(increment.amount));
             }
         }
         sums.retain(|end, _| self.expired_until < *end);
@@ -112,24 +113,58 @@ impl Counter {
             .then_some(subtotal.window_end)
     }
 
-    /// True if the subtotal of `actor` ends after `new_end`, as it does when the TTL has become shorter. The
-    /// next increment then needs a new subtotal.
+    /// Returns the bucket's TTL under which a window began, or zero. `None` if all its subtotals are
+    /// compacted.
+    fn ttl_of_window(&self, end: TtlWindowEnd) -> Option<u64> {
+        let in_window = self.subtotals.values().filter(|subtotal| subtotal.window_end == end);
+        in_window.map(|subtotal| subtotal.window_ttl_ms).max()
+    }
+
+    /// True if an increment that expires by `new_end` may join the window that ends at `end`. After a change
+    /// of the bucket's TTL, that window may end too late, or may have begun under a shorter TTL.
+    fn may_join_window(
+        &self,
+        end: TtlWindowEnd,
+        new_end: TtlWindowEnd,
+        bucket_ttl_ms: u64,
+    ) -> bool {
+        end <= new_end && !(1..bucket_ttl_ms).contains(&self.ttl_of_window(end).unwrap_or(0))
+    }
+
+    /// True if the subtotal of `actor` may take an increment that expires by `new_end`. Otherwise that needs a
+    /// new subtotal. See [`IncrementArgs::bucket_ttl_ms`].
     #[must_use]
-    pub fn subtotal_expires_after(&self, actor: Actor, new_end: TtlWindowEnd) -> bool {
-        self.live_subtotal_expiry(actor).is_some_and(|end| new_end < end)
+    pub fn subtotal_fits_ttl(
+        &self,
+        actor: Actor,
+        new_end: TtlWindowEnd,
+        bucket_ttl_ms: u64,
+    ) -> bool {
+        let end = self.live_subtotal_expiry(actor);
+        end.is_none_or(|end| self.may_join_window(end, new_end, bucket_ttl_ms))
     }
 
     /// Assigns the actor's subtotal to a TTL window; an increment must follow. A subtotal without live
-    /// increments joins the earliest window that ends by `new_end`, or else starts one that ends at
-    /// `new_end`.
-    pub fn assign_subtotal_to_ttl_window(&mut self, actor: Actor, new_end: TtlWindowEnd) {
+    /// increments joins the earliest window that it may, or else starts one that ends at `new_end`.
+    pub fn assign_subtotal_to_ttl_window(
+        &mut self,
+        actor: Actor,
+        new_end: TtlWindowEnd,
+        bucket_ttl_ms: u64,
+    ) {
         if self.live_subtotal_expiry(actor).is_some() {
             return;
         }
-        let end = self.live_sums_by_ttl_window().into_keys().fold(new_end, TtlWindowEnd::min);
+        let ends = self.live_sums_by_ttl_window().into_keys();
+        let joinable = ends.filter(|end| self.may_join_window(*end, new_end, bucket_ttl_ms));
+        // A compacted window comes last, because it may have begun under any TTL.
+        let joined = joinable.map(|end| (end, self.ttl_of_window(end)));
+        let joined = joined.min_by_key(|(_, ttl_ms)| ttl_ms.is_none());
+        let (end, ttl_ms) = joined.unwrap_or((new_end, new_end.at_ms().map(|_| bucket_ttl_ms)));
         let subtotal = self.subtotals.entry(actor).or_default();
         // Mark the subtotal's expired increments as deleted, so that the new window does not revive them.
         subtotal.deleted = subtotal.current;
         subtotal.window_end = end;
+        subtotal.window_ttl_ms = ttl_ms.unwrap_or(0);
     }
 }

@@ -66,6 +66,7 @@ impl Counter {
                 let subtotal = Subtotal {
                     current: Tally { n: dot.n, total: amount },
                     window_end: ours.window_end,
+                    window_ttl_ms: ours.window_ttl_ms,
                     recent: [RecentIncrement { n: dot.n, ..*listed }].into(),
                     ..Subtotal::default()
                 };

@@ -18,12 +18,17 @@
 //!
 //! Only its actor changes a subtotal, so this is a PN-counter (Shapiro, Preguiça, Baquero, Zawirski). An
 //! increment that was applied twice stays in both subtotals, and a *duplicate* entry
-//! ([`DuplicateIncrementDots`]) subtracts the surplus. Sums wrap at 64 bits. No rule assumes a quorum.
+//! ([`DuplicateIncrementDots`]) subtracts the surplus. No rule assumes a quorum.
+//!
+//! The value is exact, even if concurrent increments take it beyond 64 bits. Each stored number has 64 bits,
+//! so an actor takes a new subtotal before its total grows too large, and a sum that is too large for the
+//! base is not compacted.
 //!
 //! `versions::new_actor_rules` retires actors, and `gc` gets the owners to agree on a compaction.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::{Add as _, Range},
     sync::Arc,
 };
 
@@ -44,6 +49,9 @@ pub const DUPLICATE_INCREMENTS_MAX: usize = 2_048;
 const RECENT_INCREMENTS_MAX: usize = 1_024;
 /// Beyond this many subtotals, each subtotal remembers fewer writers, so that the record stays bounded.
 const SUBTOTALS_WITH_FULL_DEDUP_MAX: usize = 4;
+
+/// A subtotal is continued only within this range, so that the difference of two totals fits in 64 bits.
+const CONTINUED_TOTALS: Range<i64> = i64::MIN / 2..-(i64::MIN / 2);
 
 /// The time at which a group of increments expires, in Unix milliseconds. The default is in the past.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -143,6 +151,9 @@ pub struct Subtotal {
     pub deleted: Tally,
     /// When the increments after `deleted` expire.
     pub window_end: TtlWindowEnd,
+    /// The bucket's TTL from which `window_end` was computed, in milliseconds. Zero if that is unknown, or if
+    /// the window has its own expiry or none.
+    pub window_ttl_ms: u64,
     /// The latest increments, and each writer's last one, ascending by dot. Empty only before the first.
     pub recent: Arc<[RecentIncrement]>,
     /// The time of the newest increment evicted from the writer table. Older retries may go unrecognised.
@@ -155,6 +166,7 @@ impl Subtotal {
         self.recent.last().is_some_and(|last| self.deleted.n < last.n)
     }
 
+    /// Wraps because release 0.6.0 lets totals wrap, which leaves their difference intact.
     pub(super) fn total_minus_deleted(&self) -> i64 {
         self.current.total.wrapping_sub(self.deleted.total)
     }
@@ -261,6 +273,8 @@ pub enum CounterRejection {
     TooManyDuplicates,
     /// Too many increments of this subtotal are in progress.
     TooManyInFlight,
+    /// The increment would leave the value outside the range of 64 bits.
+    Overflow,
     /// The delete's context covers updates that this replica has not received.
     BehindContext,
     /// The owners have voted on a compaction since the delete's context was read.
@@ -289,8 +303,28 @@ pub struct Counter {
 impl Counter {
     /// Returns the value, or `None` if every increment is deleted or has [expired](Self::expire).
     #[must_use]
-    pub fn value(&self) -> Option<i64> {
-        self.live_sums_by_ttl_window().into_values().reduce(i64::wrapping_add)
+    pub fn value(&self) -> Option<i128> {
+        self.live_sums_by_ttl_window().into_values().reduce(i128::add)
+    }
+
+    /// Checks that the value fits in 64 bits after adding `amount`.
+    ///
+    /// # Errors
+    ///
+    /// `Overflow` if it does not.
+    pub fn check_no_overflow(&self, amount: i64) -> Result<(), CounterRejection> {
+        let sum = self.value().unwrap_or(0) + i128::from(amount);
+        i64::try_from(sum).map(drop).map_err(|_| CounterRejection::Overflow)
+    }
+
+    /// True if `amount` may be added to the subtotal of `actor`. Otherwise it needs a new subtotal.
+    #[must_use]
+    pub fn subtotal_has_room(&self, actor: Actor, amount: i64) -> bool {
+        self.subtotals.get(&actor).is_none_or(|subtotal| {
+            let total = subtotal.current.total;
+            CONTINUED_TOTALS.contains(&total)
+                && CONTINUED_TOTALS.contains(&total.saturating_add(amount))
+        })
     }
 
     /// True if `actor` already has a subtotal, or its data directory has fewer than `subtotals_max`. The

@@ -33,7 +33,7 @@ impl ModelReplica {
         self.state.as_ref().and_then(VersionSet::counter).cloned().unwrap_or_default()
     }
 
-    fn read(&self, now_ms: u64) -> Option<i64> {
+    fn read(&self, now_ms: u64) -> Option<i128> {
         let state = self.state.as_ref()?.state_visible_at(now_ms);
         let (_, version) = state.live_values(now_ms).next()?;
         str::from_utf8(version.value.as_ref()?).unwrap().parse().ok()
@@ -63,10 +63,18 @@ struct CounterModel {
     /// The current time, used only for expiry.
     now_ms: u64,
     lifetime: TtlWindowLifetime,
+    /// What each operation adds.
+    amount: fn(u32) -> i64,
 }
 
 fn amount(op: u32) -> i64 {
     (-8_i64).pow(op)
+}
+
+/// Amounts of which two or three overflow 64 bits, in either direction.
+fn huge_amount(op: u32) -> i64 {
+    let amounts = [i64::MIN, i64::MAX, i64::MAX, -i64::MAX / 2, i64::MAX / 2, i64::MAX / 3, -7];
+    amounts[op as usize % amounts.len()]
 }
 
 fn uuid(node: usize) -> NodeUuid {
@@ -75,6 +83,10 @@ fn uuid(node: usize) -> NodeUuid {
 
 impl CounterModel {
     fn run(history: &str, recent_max: usize) -> Self {
+        Self::run_with_amounts(history, recent_max, amount)
+    }
+
+    fn run_with_amounts(history: &str, recent_max: usize, amount: fn(u32) -> i64) -> Self {
         let mut world = Self {
             nodes: std::array::from_fn(|node| {
                 (DotAllocator::new(uuid(node), 1, u64::MAX), ModelReplica::default())
@@ -88,6 +100,7 @@ impl CounterModel {
             recent_max,
             now_ms: 1,
             lifetime: TtlWindowLifetime::Until(TtlWindowEnd::NEVER_EXPIRES),
+            amount,
         };
         for step in history.split("; ").chain(["handoff F A", "handoff G A", "settle"]) {
             world.step(&step.split(' ').collect::<Vec<_>>());
@@ -99,8 +112,8 @@ impl CounterModel {
                     .difference(&replica.deleted_ops)
                     .filter(|op| !expired.contains(op))
                     .copied()
-                    .map(amount)
-                    .sum::<i64>();
+                    .map(|op| i128::from((world.amount)(op)))
+                    .sum::<i128>();
                 assert_eq!(
                     replica.read(world.now_ms).unwrap_or(0),
                     sum,
@@ -167,7 +180,8 @@ impl CounterModel {
             .sent_ops
             .get(&op)
             .is_some_and(|is_acknowledged| !is_retry || *is_acknowledged && self.recent_max == 1);
-        let increment = IncrementIdentity { op: OpHash::new(op.into()), amount: amount(op) };
+        let amount = (self.amount)(op);
+        let increment = IncrementIdentity { op: OpHash::new(op.into()), amount };
         let (dot_allocator, replica) = &mut self.nodes[node];
         let mut counter = replica.counter();
         if op <= self.last_retired_op
@@ -176,14 +190,24 @@ impl CounterModel {
         {
             return;
         }
-        *self.sent_ops.entry(op).or_default() |= !is_retry && outcome.is_none();
         counter.expire(self.now_ms);
+        if counter.check_no_overflow(amount).is_err() {
+            return;
+        }
+        *self.sent_ops.entry(op).or_default() |= !is_retry && outcome.is_none();
+        let ttl_ms = match self.lifetime {
+            TtlWindowLifetime::Ttl(ttl_ms) => ttl_ms,
+            TtlWindowLifetime::Until(_) => u64::MAX,
+        };
         let fresh = counter.new_ttl_window_end(self.now_ms, self.lifetime);
         let newest = counter.newest_actor_of_data_dir(dot_allocator.uuid());
-        let reuses_actor = newest.is_none_or(|actor| !counter.subtotal_expires_after(actor, fresh));
+        let reuses_actor = newest.is_none_or(|actor| {
+            counter.subtotal_fits_ttl(actor, fresh, ttl_ms)
+                && counter.subtotal_has_room(actor, amount)
+        });
         let vector = replica.state.as_ref().map(VersionSet::version_vector);
         let (actor, _) = dot_allocator.actor_for_write(vector.filter(|_| reuses_actor)).unwrap();
-        counter.assign_subtotal_to_ttl_window(actor, fresh);
+        counter.assign_subtotal_to_ttl_window(actor, fresh, ttl_ms);
         let end = counter.subtotals[&actor].window_end;
         assert!(self.now_ms < end.0 && end <= fresh, "{counter:?}");
         let ack_state = |dot| {
@@ -297,7 +321,7 @@ impl CounterModel {
         }
     }
 
-    fn value(&self) -> Option<i64> {
+    fn value(&self) -> Option<i128> {
         self.nodes[0].1.read(self.now_ms)
     }
 }
@@ -404,7 +428,7 @@ fn deleted_counter_restarts_from_zero() {
     assert_eq!(CounterModel::run("add A 1; read A; delete A", 9).value(), None);
     assert_eq!(
         CounterModel::run("add A 1; read A; delete A; delete A; add A 2", 9).value(),
-        Some(amount(2))
+        Some(amount(2).into())
     );
 }
 
@@ -413,7 +437,33 @@ fn ttl_starts_at_first_increment_and_resets_on_delete() {
     let value = |history| CounterModel::run(history, 9).value();
     assert_eq!(value("ttl 2; add A 1; settle; tick; add B 2; tick"), None);
     assert_eq!(value("add A 1; ttl 1; read A; delete A; add A 2; tick"), None);
-    assert_eq!(value("ttl 2; add A 1; tick; read A; delete A; add A 2; tick"), Some(amount(2)));
+    assert_eq!(
+        value("ttl 2; add A 1; tick; read A; delete A; add A 2; tick"),
+        Some(amount(2).into())
+    );
+}
+
+#[test]
+fn longer_or_removed_ttl_applies_to_new_increments() {
+    for (ttl, between) in
+        [("9", "settle"), ("none", "settle"), ("none", "settle; age; compact; commit A")]
+    {
+        let history = format!(
+            "ttl 2; add A 1; settle; ttl {ttl}; add A 2; {between}; settle; add B 3; tick; tick"
+        );
+        assert_eq!(CounterModel::run(&history, 9).value(), Some((amount(2) + amount(3)).into()));
+    }
+}
+
+#[test]
+fn sum_beyond_64_bits_is_exact_and_deletable() {
+    let value = |history: &str| CounterModel::run_with_amounts(history, 9, huge_amount).value();
+    let max = i128::from(i64::MAX);
+    assert_eq!(value("add A 1; add A 2"), Some(max), "the second increment is rejected");
+    let concurrent = "add F 1; add G 2; handoff F A; handoff G A; settle; age; compact; commit A";
+    assert_eq!(value(concurrent), Some(2 * max));
+    assert_eq!(value(&format!("{concurrent}; read A; delete A")), None);
+    assert_eq!(value("add A 7; read A; add A 8; add A 9; delete A"), Some(2 * max));
 }
 
 #[test]
@@ -477,5 +527,11 @@ proptest! {
         let healed = format!("{history}; handoff F A; handoff G A; settle; age; compact; commit A");
         let counter = CounterModel::run(&healed, recent_max).nodes[0].1.counter();
         prop_assert!(counter.subtotals.len() <= OWNERS && counter.duplicates.is_empty(), "{counter:?}");
+    }
+
+    #[test]
+    #[ignore = "second tier"]
+    fn random_histories_of_huge_amounts_have_exact_sums(history in steps()) {
+        CounterModel::run_with_amounts(&history, 99, huge_amount);
     }
 }
