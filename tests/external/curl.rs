@@ -6,7 +6,7 @@ use std::process::Command;
 
 use quorate_harness::{DevCluster, bash};
 
-const HTTP_DOC: &str = include_str!("../../node/docs/reference/http.md");
+const HTTP_DOC: &str = include_str!("../../node/docs/http.md");
 
 /// Returns the curl commands of the first shell block that has any. Each is prefixed with the block's
 /// variable assignments.

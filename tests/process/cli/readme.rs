@@ -12,8 +12,8 @@ const DEPLOY_DOC: &str = include_str!("../../../node/docs/how-to/deploy.md");
 const TOTAL_LOSS_DOC: &str = include_str!("../../../node/docs/how-to/total-loss.md");
 const CHANGE_RING_DOC: &str = include_str!("../../../node/docs/how-to/change-ring.md");
 const ACCESS_DOC: &str = include_str!("../../../node/docs/how-to/access.md");
-const MODEL_DATA_DOC: &str = include_str!("../../../node/docs/how-to/model-data.md");
-const DATA_TYPES_DOC: &str = include_str!("../../../node/docs/concepts/data-types.md");
+const DATA_TYPES_DOC: &str = include_str!("../../../node/docs/data-types.md");
+const GUARANTEES_DOC: &str = include_str!("../../../node/docs/guarantees.md");
 const FEEDS_DOC: &str = include_str!("../../../node/docs/concepts/feeds.md");
 const SITES_DOC: &str = include_str!("../../../node/docs/how-to/sites.md");
 const QUICKSTART_SOURCE: &str = include_str!("../../../client/examples/quickstart.rs");
@@ -165,9 +165,10 @@ fn multi_site_doc_examples_match_output() {
 #[ignore = "second tier"]
 fn data_modelling_doc_examples_match_output() {
     let dev = DevCluster::start();
-    run_on_dev(&dev, &section_steps(MODEL_DATA_DOC, "A queue"));
-    run_on_dev(&dev, &section_steps(DATA_TYPES_DOC, "Documents"));
-    run_on_dev(&dev, &section_steps(MODEL_DATA_DOC, "Five recipes"));
+    for title in ["Collections", "Indexes", "Documents", "Counters"] {
+        run_on_dev(&dev, &section_steps(DATA_TYPES_DOC, title));
+    }
+    run_on_dev(&dev, &section_steps(GUARANTEES_DOC, "Strong keys"));
 }
 
 /// When dropped, kills the processes that a failed test has left running.

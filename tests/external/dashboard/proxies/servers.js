@@ -7,7 +7,7 @@ import { join } from "node:path";
 import { expect } from "@playwright/test";
 import { isListening } from "../fixtures.js";
 
-const GUIDE = new URL("../../../../node/docs/how-to/proxies.md", import.meta.url);
+const GUIDE = new URL("../../../../node/docs/http.md", import.meta.url);
 
 /** Returns the guide's configuration for a proxy, with the addresses of this test. */
 function documented(program, dev, port) {
