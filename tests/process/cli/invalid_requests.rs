@@ -131,15 +131,12 @@ fn serve_rejects_foreign_data_dir_busy_port_and_bad_config() {
 }
 
 #[test]
-fn marked_retry_that_is_too_old_is_not_applied() {
+fn marked_retry_needs_operation_id_and_is_applied_once() {
     let dev = DevCluster::shared();
-    dev.retry(&words("bucket create late-retries --mode strong"));
-    // This version 7 UUID is from 1970.
-    let retry = "--op-id 00000000100070008000000000000001 --retry";
-    dev.retry(&words("put late-retries k v --ttl 1h"));
-    for write in
-        ["put late-retries k w", "append late-retries k w", "renew late-retries k --ttl 2h"]
-    {
-        dev.fails(4, "unknown_outcome", &words(&format!("{write} {retry}")));
-    }
+    dev.retry(&words("bucket create marked --mode strong"));
+    dev.fails(2, "invalid_argument", &words("append marked k a --retry"));
+    let append = "append marked k a --op-id 00000000000000000000000000000001";
+    dev.ok(&words(append));
+    dev.ok(&words(&format!("{append} --retry")));
+    assert_eq!(dev.ok(&words("get marked k")).values(), ["a"]);
 }
