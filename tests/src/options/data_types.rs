@@ -72,12 +72,11 @@ impl Options {
         let limits = &mut self.limits;
         limits.query_fetch_max = *rng.pick(&[1, 4, 16, limits.query_fetch_max]);
         limits.query_records_max = *rng.pick(&[4, 30, limits.query_records_max]);
-        // The lower limit leaves a value with several terms without entries.
-        limits.index_bytes_max = *Rng::new(self.seed, 0x1db7).pick(&[
-            200,
-            limits.index_bytes_max,
-            limits.index_bytes_max,
-        ]);
+        // Leave the values with several terms without entries. Each page must read all of them in time.
+        if self.workload.keys <= 200 && Rng::new(self.seed, 0x1db7).chance(333_000) {
+            limits.index_bytes_max = 200;
+            limits.query_fetch_max = limits.query_fetch_max.max(64);
+        }
         limits.subrange_records = *rng.pick(&[2, 4, 16, limits.subrange_records]);
         // Use thresholds of 4 to 7 members, so that ring changes often alter the Merkle tree depth.
         let usual = limits.tree_depth_thresholds;
