@@ -27,7 +27,6 @@ use quorate_wire::{
 };
 
 pub use self::error_replies::{error_if_siblings_conflict, error_reply, key_siblings_error};
-use self::write_request::SeenState;
 use crate::{
     command::{EffectOnValue, KeyCommand, PutWithCausalContext},
     commands::CommandEnv,
@@ -139,6 +138,16 @@ pub struct KeyQueue<W> {
     unconditional_write: Option<WriteRequest>,
     /// Why the current submission was deferred, if it was.
     defer_reason: Option<DeferralReason>,
+}
+
+/// What a batch knew about its key before its commands ran.
+struct SeenState {
+    exists: bool,
+    expires_at_ms: Option<u64>,
+    /// The version of a strong key.
+    version: Option<u64>,
+    /// The context of any other key.
+    context: Option<Bytes>,
 }
 
 impl<W> KeyQueue<W> {
@@ -567,11 +576,12 @@ impl<W> KeyQueue<W> {
             ) if matches!(error.code, ErrorCode::Conflict | ErrorCode::NotFound) => {
                 return self.retry_after_conflict(jobs, env, done);
             }
-            // The batch has made the value too large. Retry its commands one at a time, so that only
-            // the culprit fails.
-            (QueuePhase::Writing(mut jobs, ..), Response::Error(error))
-                if error.code == ErrorCode::InvalidArgument && jobs.len() > 1 =>
-            {
+            // The batch has made the value or the sum too large. Retry its commands one at a time, so that
+            // only the culprit fails.
+            (
+                QueuePhase::Writing(mut jobs, ..) | QueuePhase::Incrementing(mut jobs, _),
+                Response::Error(error),
+            ) if error.code == ErrorCode::InvalidArgument && jobs.len() > 1 => {
                 self.release_reply_charges(&mut jobs);
                 self.unbatched_left = jobs.len();
                 self.waiting = jobs.into_iter().chain(self.waiting.drain(..)).collect();
