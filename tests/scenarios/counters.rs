@@ -240,8 +240,8 @@ fn increments_join_own_expiry_in_bucket_without_ttl() {
 fn overflow_is_rejected_and_concurrent_overflow_is_exact() {
     let mut hits = CounterFixture::new(0);
     let owners = hits.owners.clone();
-    let refused = hits.cluster.request(0, Request::Put(hits.increment(i64::MAX)), 5_000);
-    let Some(Response::Error(error)) = refused else { panic!("{refused:?}") };
+    let rejected = hits.cluster.request(0, Request::Put(hits.increment(i64::MAX)), 5_000);
+    let Some(Response::Error(error)) = rejected else { panic!("{rejected:?}") };
     assert_eq!(error.code, ErrorCode::InvalidArgument);
     assert_eq!(hits.value(), Some(1));
 

@@ -36,6 +36,7 @@
 //! | 34 for a former member | `gc` |
 //! | 41 | `counters`, and the counter oracle in every run with counters |
 //! | JSON that merges field by field | `documents` |
+//! | racing conditions, and the context of a write | `conditions` |
 //! | waiters, and the cursors of feeds | `feeds` |
 //! | the cost of querying and repairing collections | `collection_costs` |
 //!
@@ -54,6 +55,7 @@ mod buckets;
 mod bulk_loads;
 mod clocks;
 mod collection_costs;
+mod conditions;
 mod counters;
 mod data_dir_identity;
 mod data_type_storage;

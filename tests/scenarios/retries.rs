@@ -277,6 +277,38 @@ fn retry_of_possibly_forgotten_op_id_is_not_reapplied() {
 }
 
 #[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn forgotten_retry_without_a_date_is_not_reapplied() {
+    for mode in MODES.into_iter().chain([Mode::Document]) {
+        let mut key = RetryFixture::new(mode, 0);
+        let [applied, lost] = [1, 2].map(|id| WriteRequest { retry: true, ..key.write(id, 1_000) });
+        key.send(0, &applied).unwrap();
+        key.resend(&lost).unwrap();
+        key.outlast_retry_window();
+        let values = key.values();
+        assert_eq!(
+            exceeded_limit(key.resend(&applied)),
+            Some(Limit::RememberedOperations),
+            "{mode}"
+        );
+        assert_eq!(key.values(), values);
+    }
+}
+
+/// Within an hour, the first attempt may have been applied, deleted and purged.
+#[test]
+fn retry_after_the_window_is_recognised_or_fails() {
+    for mode in MODES.into_iter().chain([Mode::Document]) {
+        let mut key = RetryFixture::new(mode, 0);
+        key.cluster.wait(1_000);
+        let write = key.uuid_v7_write(-HOUR_MS, 1);
+        assert_eq!(exceeded_limit(key.resend(&write)), Some(Limit::RememberedOperations), "{mode}");
+        key.send(0, &write).unwrap();
+        key.resend(&write).unwrap();
+    }
+}
+
+#[test]
 fn stranded_first_attempt_does_not_undo_delete_of_busy_key() {
     for mode in [Mode::Counter, Mode::Siblings, Mode::Document, Mode::Lww] {
         let mut key = RetryFixture::new(mode, 0);
@@ -423,13 +455,24 @@ fn counter_keeps_no_ids_of_writers_that_moved_to_other_keys_during_outage() {
 
 #[test]
 fn retry_is_not_reapplied_if_its_failed_read_saw_first_attempt() {
+    retry_after_failed_read(1);
+}
+
+#[test]
+fn retry_is_not_reapplied_if_its_failed_read_met_a_large_value() {
+    retry_after_failed_read(8_000);
+}
+
+fn retry_after_failed_read(value_bytes: usize) {
     let mut key = RetryFixture::new(Mode::Lww, 0);
     key.cluster.wait(1_000);
     key.cluster.world.isolate(4);
     // An id without a date gives each attempt a new timestamp.
     let first = WriteRequest { retry: true, ..key.write(1, 7) };
     key.send(0, &first).unwrap();
-    key.write_many(1);
+    let id = key.next_op_id(0);
+    key.send(0, &WriteRequest { value: Some(vec![b'1'; value_bytes].into()), ..key.write(id, 1) })
+        .unwrap();
     key.cluster.wait(50);
     let (replaced, _) = key.record(1);
 

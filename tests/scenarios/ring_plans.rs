@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_ring::{Member, Target};
+use quorate_ring::{ClusterVersion, Member, Target};
 use quorate_sim::{
     Options,
     options::{SiteOptions, sites::SITES},
@@ -187,6 +187,7 @@ fn plan_for_dead_node_has_sizes_from_other_replicas() {
 fn sizes_are_unknown_until_upgrade_is_finalized() {
     let mut options = options(3);
     options.upgrades = true;
+    options.upgrades_from = ClusterVersion::V3;
     let mut cluster = TestCluster::with_options(options);
     cluster.put(0, 0, None);
     cluster.stage(0, &[(NodeChange::Leave, 4)]);

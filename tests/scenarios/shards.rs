@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_core::node::{META_MEMBERS_KEY, StateView};
 use quorate_model::storage::{Command, IoId, Table, stale_record_quarantine};
-use quorate_ring::{Phase, ShardCount, Token};
+use quorate_ring::{ClusterVersion, Phase, ShardCount, Token};
 use quorate_runtime::effect::observability_event::Event;
 use quorate_sim::{
     Options,
@@ -150,7 +150,11 @@ fn change_of_shards_needs_running_shards_and_finalized_upgrade() {
     assert!(message.contains("runs fewer than 4 shards; nothing was staged"), "{message}");
     assert_eq!(cluster.plan_digest(0), None);
 
-    let mut cluster = TestCluster::with_options(Options { upgrades: true, ..options(2) });
+    let mut cluster = TestCluster::with_options(Options {
+        upgrades: true,
+        upgrades_from: ClusterVersion::V3,
+        ..options(2)
+    });
     let message = rejection(stage_shards(&mut cluster, 0, 2));
     assert!(message.contains("needs cluster version 4"), "{message}");
 }
@@ -304,7 +308,8 @@ fn quarantine_of_a_node_spans_its_shards() {
 
 /// Returns three nodes with two shards, of which the ring has one. The others ask to join, as in the server.
 fn cluster_with_idle_shards(upgrades: bool) -> TestCluster {
-    let mut options = Options { upgrades, ..options(3) }.with_shards(2, 1);
+    let upgrades_from = ClusterVersion::V3;
+    let mut options = Options { upgrades, upgrades_from, ..options(3) }.with_shards(2, 1);
     options.shards.asks_to_join = true;
     options.limits.tombstone_age = Duration::ZERO;
     options.anti_entropy.interval = Duration::from_secs(1);

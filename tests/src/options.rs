@@ -17,7 +17,7 @@ mod swarm_testing;
 use std::time::Duration;
 
 use quorate_model::limits::Limits;
-use quorate_ring::Phase;
+use quorate_ring::{ClusterVersion, Phase};
 use quorate_runtime::cluster::buckets::DEFAULT_BUCKET;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -372,6 +372,10 @@ pub struct Options {
     pub strong: StrongOptions,
     /// Whether the cluster starts with the previous release, and is upgraded during the run.
     pub upgrades: bool,
+    /// The cluster version from which an upgrade starts.
+    pub upgrades_from: ClusterVersion,
+    /// True if no node is ever down or silent, so that conditions must be exact.
+    pub is_healthy: bool,
     /// The fault classes that are drawn but not injected. This simplifies a failing run without changing its
     /// other random choices.
     pub disabled_faults: Vec<&'static str>,

@@ -153,8 +153,8 @@ export class Client {
    * Reads a key, and replaces its values with the result of `merge`. `merge` receives no value if the key is
    * missing, and several, oldest first, after concurrent writes. It is called again if the key changes in
    * between. Without the options `ttl` and `contentType`, the latest expiry and the newest value's type are
-   * kept. A `renew` between the read and the write is preserved. With siblings, a renewal can be lost if it
-   * is still in progress or on the other side of a network partition.
+   * kept. A `renew` between the read and the write is preserved. With siblings, a renewal can be lost during
+   * a failure, such as a network partition.
    */
   async update(
     bucket: string,

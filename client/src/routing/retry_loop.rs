@@ -71,6 +71,7 @@ pub(crate) fn unexpected_response_error(response: &Response) -> ErrorBody {
 }
 
 /// The result of one attempt.
+#[expect(clippy::large_enum_variant, reason = "nearly every attempt has a response")]
 enum AttemptResult {
     /// A node responded.
     Response(Response),

@@ -160,7 +160,7 @@ impl WriteReply {
     #[must_use]
     pub fn context_for_next_write(&self) -> Option<&Bytes> {
         let is_all_own = self.unread_context.is_none() && !self.lists_other_values();
-        self.own_context.as_ref().or(is_all_own.then_some(&self.context))
+        self.own_context.as_ref().or_else(|| is_all_own.then_some(&self.context))
     }
 
     /// Shrinks an oversized response to the outcome of the write and the metadata of its own version.

@@ -460,11 +460,11 @@ mod tests {
     #[test]
     fn newer_format_is_rejected_without_changes() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("FORMAT"), "quorate store 7\n").unwrap();
+        fs::write(dir.path().join("FORMAT"), "quorate store 8\n").unwrap();
         let error = DataDirectory::open(dir.path(), DiskOptions::default()).unwrap_err();
-        assert!(matches!(error, OpenError::FormatTooNew { found: 7, .. }), "{error}");
+        assert!(matches!(error, OpenError::FormatTooNew { found: 8, .. }), "{error}");
         let left = fs::read_to_string(dir.path().join("FORMAT")).unwrap();
-        assert_eq!(left, "quorate store 7\n");
+        assert_eq!(left, "quorate store 8\n");
     }
 
     #[test]

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use quorate_model::storage::RecordKey;
 use quorate_ring::Token;
 use quorate_wire::{
-    GetRequest, Name, QueryRange, QueryRequest, QuerySource, Request, Response, UpdateKind,
-    WriteRequest, record_name,
+    Condition, GetRequest, Name, QueryRange, QueryRequest, QuerySource, Request, Response,
+    UpdateKind, WriteRequest, record_name,
 };
 use serde_json::{Value, json};
 
@@ -85,6 +85,8 @@ pub(crate) struct DocumentClients {
     rng: Rng,
     callers: ClientBehaviour,
     is_sorted: bool,
+    /// True if the cluster supports all requests from the start.
+    is_finalized: bool,
     mix: OperationMix,
     /// The chance per million that a document has a TTL.
     ttl_chance: u32,
@@ -121,23 +123,13 @@ fn random_patch(rng: &mut Rng, write: usize, depth: usize) -> Value {
     patch
 }
 
-/// Extends `patch` to set every leaf of `read` that it does not already change to the value `write`.
-fn overwrite_leaves(patch: &mut Value, read: &Value, write: usize) {
-    let (Value::Object(patch), Value::Object(read)) = (patch, read) else {
-        return;
-    };
-    for (field, old) in read {
-        let new = if old.is_object() { json!({}) } else { json!(write) };
-        overwrite_leaves(patch.entry(field.clone()).or_insert(new), old, write);
-    }
-}
-
 impl DocumentClients {
     pub(crate) fn new(options: &Options) -> Self {
         Self {
             rng: Rng::new(options.seed, 0xd0c1),
             callers: ClientBehaviour::new(options, 0xd0c2),
             is_sorted: options.data.documents_sorted,
+            is_finalized: !options.upgrades,
             mix: OperationMix::new(options),
             ttl_chance: match options.focus {
                 // The oracle can predict expiry only if cluster time is correct.
@@ -241,8 +233,10 @@ impl DocumentClients {
             _ => false,
         });
         request.context = read.and_then(|read| read.context.clone());
+        let resolves = kind == 0 || kind == 14;
         let write = |change| DocumentWrite {
             change,
+            resolves,
             context: read.map(|read| Rc::clone(&read.view)),
             ..DocumentWrite::default()
         };
@@ -255,19 +249,20 @@ impl DocumentClients {
             return (write(FieldChanges::patch(&Value::Null)), Request::Delete(request));
         }
         let mut value = read.map_or(Value::Null, |read| read.view.fields.json.clone());
-        if kind < 11 && self.all[document].ttl.is_some() {
-            // After expiry, a put rewrites unchanged fields too. Each value must still identify its write.
-            overwrite_leaves(&mut patch, &value, number);
-        }
         merge_patch(&mut value, &patch);
         let change = match (kind, read) {
             (2, _) => FieldChanges::put(&value),
             (3..11, Some(read)) => {
-                request.blind = read.context.is_none();
+                if kind < 7 && self.is_finalized {
+                    request.condition = Condition::IfFieldsMatch;
+                } else {
+                    request.blind = read.context.is_none();
+                }
                 FieldChanges::edit(&read.view.fields.json, &patch)
             }
             _ => {
                 request.update = UpdateKind::Patch;
+                request.blind = resolves && read.is_some();
                 value = patch;
                 FieldChanges::patch(&value)
             }

@@ -292,7 +292,8 @@ fn request(
     timeout_ms: u32,
     data: Option<&DataOptions>,
 ) -> Request {
-    let bucket = STRONG_BUCKET.to_owned();
+    // The bucket may be sorted.
+    let (bucket, sort) = (STRONG_BUCKET.to_owned(), Some(Bytes::new()));
     let key = key_name(key);
     let read_of = data.filter(|_| *action == RegisterOp::Get);
     if read_of.is_some_and(|data| data.feed_ms > 0) && op.is_multiple_of(3) {
@@ -333,9 +334,9 @@ fn request(
         });
     }
     if *action == RegisterOp::Get {
-        return Request::Get(GetRequest { bucket, key, timeout_ms, ..GetRequest::default() });
+        return Request::Get(GetRequest { bucket, key, sort, timeout_ms, ..GetRequest::default() });
     }
-    let mut write = WriteRequest { bucket, key, timeout_ms, ..WriteRequest::default() };
+    let mut write = WriteRequest { bucket, key, sort, timeout_ms, ..WriteRequest::default() };
     match action {
         RegisterOp::Get | RegisterOp::DeleteIfPresent => {}
         RegisterOp::Increment(by) => {

@@ -123,6 +123,8 @@ pub struct Workload {
     bucket: &'static str,
     sloppy: bool,
     is_sorted: bool,
+    /// True if the cluster supports all requests from the start.
+    is_finalized: bool,
     keys: Vec<Bytes>,
     contexts: Vec<BTreeMap<u32, ReadContext>>,
     waiting: BTreeMap<u64, Attempt>,
@@ -172,6 +174,7 @@ impl Workload {
             bucket: options.bucket(),
             sloppy: options.sloppy,
             is_sorted: collections > 0,
+            is_finalized: !options.upgrades,
             options: work,
             keys: names,
             waiting: BTreeMap::new(),
@@ -344,6 +347,7 @@ impl Workload {
         };
         let condition = match &seen {
             _ if !self.rng.chance(self.options.conditional) => Condition::None,
+            _ if self.is_finalized && self.counts.conditional % 5 == 4 => Condition::IfExists,
             Some(_) => Condition::IfMatch,
             None => Condition::IfAbsent,
         };

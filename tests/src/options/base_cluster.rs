@@ -62,6 +62,8 @@ impl Options {
             sites: super::SiteOptions::default(),
             shards: super::ShardOptions::default(),
             upgrades: false,
+            upgrades_from: crate::world::key_owners::PREVIOUS_VERSION,
+            is_healthy: false,
             disabled_faults: Vec::new(),
         }
     }
@@ -86,6 +88,22 @@ impl Options {
             bandwidth: 0,
         };
         options.disk.tail_chance = 0;
+        options
+    }
+
+    /// Returns the options of a run without faults, in which many conditional writes race for a few keys.
+    #[must_use]
+    pub fn healthy_with_races(seed: u64) -> Self {
+        let mut options = Self { is_healthy: true, duration: 3_000 * MS, ..Self::fault_free(seed) };
+        options.sloppy = seed.is_multiple_of(2);
+        options.workload = WorkloadOptions {
+            interval: MS / 2,
+            hot_keys: 2,
+            conditional: 1_000_000,
+            with_context: 900_000,
+            short_timeouts: 0,
+            ..options.workload
+        };
         options
     }
 }

@@ -1,8 +1,9 @@
-//! P6: preconditions are not atomic, but must respect all earlier writes.
+//! P6: preconditions respect all earlier writes, and are exact on a healthy cluster.
 //!
 //! A conditional write reads a quorum first, so it sees every version that was acknowledged, or returned by a
 //! quorum read, before it began. `if-absent` must fail if such a version is live, and `if-match` must fail if
-//! its client had not seen that version. Concurrent writes may both succeed, and become siblings.
+//! its client had not seen that version. `if-exists` must fail for a key that was never written. Only
+//! during a failure may concurrent writes both succeed, and become siblings.
 //!
 //! A rejection must be definite (see `failed_writes_not_applied`) and justified. `if-absent` never fails for
 //! a key that was never written, and `if-match` never fails if its client had seen every write.
@@ -17,14 +18,48 @@ use super::{
     phantom_values::created_value,
     read_consistency::{LOST_DURING_READ, ReadOracle},
 };
-use crate::clients::history::{History, Op, OpIndex, index_of};
+use crate::clients::history::{History, OpIndex, index_of};
 
 const GUARANTEE: &str = "conditional writes (P6)";
 
-/// Checks that a successful conditional put has no live sibling on its coordinator, except expiring ones.
-pub(super) fn check_ack(op: &Op, reply: &WriteReply, at: u64) -> CheckResult {
+/// True if a write with this condition must replace every live value.
+const fn is_exclusive(condition: Condition) -> bool {
+    matches!(condition, Condition::IfMatch | Condition::IfAbsent)
+}
+
+/// Checks that on a healthy cluster, two conditional puts have not both passed the same check.
+pub(super) fn check_one_winner(history: &History, listing: &SiblingList) -> CheckResult {
+    let is_winner = |index: &&OpIndex| {
+        let op = history.op(**index);
+        is_exclusive(op.condition) && !op.may_vanish()
+    };
+    let winners: Vec<_> = listing.ops.iter().filter(is_winner).collect();
+    if winners.len() > 1 {
+        let detail = format!("{winners:?} of key {} have all passed their conditions", listing.key);
+        return Err(Violation::new(GUARANTEE, listing.at, detail));
+    }
+    Ok(())
+}
+
+/// Checks that a successful conditional put has no live sibling on its coordinator, except expiring ones, and
+/// that `if-exists` has found an earlier put.
+pub(super) fn check_ack(
+    history: &History,
+    index: OpIndex,
+    reply: &WriteReply,
+    at: u64,
+) -> CheckResult {
+    let op = history.op(index);
+    let mut applied = history.dots[index_of(op.key)].values();
+    if op.condition == Condition::IfExists
+        && applied.all(|it| *it == index || history.op(*it).delete)
+    {
+        let detail =
+            format!("{index:?} has passed if-exists on key {}, which never had a value", op.key);
+        return Err(Violation::new(GUARANTEE, at, detail));
+    }
     let mut lasting = reply.siblings.iter().filter(|other| other.expires_at_ms.is_none());
-    if op.condition != Condition::None
+    if is_exclusive(op.condition)
         && created_value(reply).is_some()
         && let Some(other) = lasting.find(|other| other.value.is_some())
     {
@@ -57,7 +92,7 @@ fn check_precondition(
     let op = history.op(index);
     // Check only conditional writes that were sent once with a strict quorum. A sloppy quorum may miss
     // earlier writes, and a retry may meet its own first attempt.
-    if op.condition == Condition::None || op.sloppy || op.attempts != 1 || op.dots.len() != 1 {
+    if !is_exclusive(op.condition) || op.sloppy || op.attempts != 1 || op.dots.len() != 1 {
         return Ok(());
     }
     let n = read_oracle.n();
@@ -98,7 +133,11 @@ pub fn check_rejection(
     }
     let key = op.key;
     let condition = op.condition;
+    let knows_only_deletes =
+        op.seen.as_ref().is_some_and(|seen| seen.ops.iter().all(|it| history.op(*it).delete));
     let wrong = match condition {
+        // A delete must not report success if its client knows of no value that it could remove.
+        Condition::None | Condition::IfExists if op.delete && knows_only_deletes => false,
         Condition::None | Condition::IfFieldsMatch => true,
         Condition::IfExists => {
             let n = read_oracle.n();

@@ -7,6 +7,7 @@
 //! - *Presence:* each value of a reflected write appears in the document or its conflicts, unless a write
 //!   that could have seen it removed it, or replaced it by a value that satisfies this rule. Each value must
 //!   last for the TTL of its own write, however often the document has expired before.
+//!   A put or patch with a context has seen the document, but not its conflicts, unless it resolves them.
 //! - *Absence:* no value appears that a reflected write must have seen and has replaced or removed.
 //! - If two writes conflict in several fields, the same write wins in all of them.
 
@@ -46,6 +47,8 @@ pub(crate) struct DocumentWrite {
     pub(crate) change: FieldChanges,
     /// The response whose context the write carries. Without a context, the coordinator reads first.
     pub(crate) context: Option<Rc<CheckedRead>>,
+    /// True if the write also replaces the conflicts in that response.
+    pub(crate) resolves: bool,
     pub(crate) began: u64,
     /// A bitmask of the sites in which the coordinator must read a strict quorum.
     pub(crate) read_sites: u8,
@@ -57,6 +60,17 @@ pub(crate) struct DocumentWrite {
     pub(crate) acked_sites: u8,
     /// When, and in which sites, a majority of the owners first acknowledged the write.
     pub(crate) quorum_ack: TimedQuorum,
+}
+
+impl DocumentWrite {
+    /// True if the client knew the value of `write` at `path` from `read`.
+    fn knows(&self, read: &CheckedRead, path: &str, write: usize) -> bool {
+        if self.resolves {
+            read.fields.has(path, write)
+        } else {
+            read.fields.winner(path) == Some(write)
+        }
+    }
 }
 
 /// The timing and quorum of a response, which determine the writes that it must reflect.
@@ -174,7 +188,7 @@ impl DocumentHistory {
             return false;
         }
         if let Some(view) = context {
-            return view.fields.has(path, write);
+            return self.writes[replacer].knows(view, path, write);
         }
         // If `write` had seen `replacer`, a node that holds `write` deduplicates retries of `replacer`.
         self.writes[write].applied.first() <= applied.last()
@@ -254,7 +268,9 @@ impl DocumentHistory {
                 let DocumentWrite { change, context, .. } = &self.writes[**replacer];
                 change.must_replace(path)
                     && self.must_have_seen(**replacer, write)
-                    && context.as_ref().is_none_or(|read| read.fields.has(path, write))
+                    && context
+                        .as_ref()
+                        .is_none_or(|read| self.writes[**replacer].knows(read, path, write))
             })?;
             (!self.exempts_retry(write))
                 .then(|| format!("{path} = {write} is back after write {replacer}"))

@@ -158,8 +158,10 @@ impl World {
             stored.keys().chain(consumer.rows.keys()).filter(|name| consumer.follows(&name.key));
         names.find_map(|name| {
             let versions = stored.get(name).into_iter().flat_map(|state| state.visible_values(0));
+            let mut versions: Vec<_> = versions.collect();
+            versions.sort_by_key(|(dot, version)| (version.written_at_ms, *dot));
             let expected: Vec<&Bytes> =
-                versions.filter_map(|(_, version)| version.value.as_ref()).collect();
+                versions.iter().filter_map(|(_, version)| version.value.as_ref()).collect();
             let versions = consumer.rows.get(name).into_iter().flat_map(|row| &row.versions);
             let copied: Vec<&Bytes> =
                 versions.filter_map(|version| version.value.as_ref()).collect();

@@ -412,9 +412,13 @@ impl World {
                 super::timestamps::check_beats_context(&self.history, *index, &listing)?;
                 self.check_local_quorum(node, attempt, *index, reply)?;
                 self.check_assigned_expiry(self.history.op(*index), reply)?;
-                conditional_writes::check_ack(self.history.op(*index), reply, self.now)?;
+                conditional_writes::check_ack(&self.history, *index, reply, self.now)?;
                 let bytes_max = self.options.limits.siblings_bytes_max;
                 record_size_limit::check_ack(self.history.op(*index), reply, bytes_max, self.now)?;
+                // Some clients write again without looking at the siblings in the response.
+                if let Some(own) = reply.own_context.clone().filter(|_| attempt.client % 3 == 1) {
+                    return Ok(Some(ReadContext { context: own, ops: Rc::from([*index]) }));
+                }
                 Ok(self.read_context(&listing, Some(&reply.context)))
             }
             (Call::Read(read), Response::Got(reply)) => {
@@ -474,6 +478,9 @@ impl World {
         failed_writes_not_applied::check_siblings(&self.history, &listing)?;
         idempotence::check_siblings(&self.history, &listing)?;
         conditional_writes::check_siblings(&self.history, &self.read_oracle, &listing)?;
+        if self.options.is_healthy {
+            conditional_writes::check_one_winner(&self.history, &listing)?;
+        }
         Ok(listing)
     }
 

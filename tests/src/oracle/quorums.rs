@@ -112,7 +112,8 @@ impl RequestedQuorum {
             primaries: write.pw,
             is_sloppy: write.sloppy.unwrap_or(defaults.is_sloppy),
             needs_all_sites: write.sites == Some(Sites::All),
-            has_condition: write.condition != Condition::None,
+            // An edit is as available as any put of a document.
+            has_condition: !matches!(write.condition, Condition::None | Condition::IfFieldsMatch),
             op_id: Some(write.op_id.clone()),
             ..defaults
         })

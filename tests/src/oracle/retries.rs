@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::node::Node;
-use quorate_model::versions::{Actor, RETRIED_OPS_MAX};
+use quorate_model::versions::{Actor, OP_ID_RETENTION_MS, RETRIED_OPS_MAX};
 use quorate_ring::{ClusterVersion, NodeId};
 use quorate_runtime::effect::observability_event::Event;
 use quorate_wire::{Limit, OpIdParts, Request, Response};
@@ -149,7 +149,9 @@ impl World {
             // Also, a counter subtotal without increments is compacted immediately.
             let has_old_writes = window <= self.now || self.options.classes.clock || is_counter;
             let recent_ms = time_ms(self.now) - window / 1_000_000..time_ms(self.now) + HOUR_MS;
-            let is_old = has_old_writes && !recent_ms.contains(&in_id_ms);
+            // A node cannot tell a slow client clock from a retry that has outlasted its key's tombstone.
+            let is_past_window = in_id_ms != 0 && in_id_ms + OP_ID_RETENTION_MS < time_ms(self.now);
+            let is_old = is_past_window || has_old_writes && !recent_ms.contains(&in_id_ms);
             exempt_if(is_old, GUARANTEE, "an id has no date of the last 30 seconds") || lacks_time()
         } else {
             true

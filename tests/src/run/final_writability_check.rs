@@ -124,6 +124,7 @@ impl World {
             TargetKey::Strong(number) => {
                 STRONG_BUCKET.clone_into(&mut write.bucket);
                 write.key = strong::key_name(number);
+                write.sort = Some("".into());
             }
             TargetKey::Counter(number) => {
                 COUNTER_BUCKET.clone_into(&mut write.bucket);

@@ -200,7 +200,7 @@ pub fn initial_config(ring: &Ring, run: &Options) -> ClusterConfig {
         buckets: catalogue(ring, run).to_bytes().into(),
         // A nonzero predecessor hash marks the cluster as bootstrapped by the previous release.
         previous_hash: run.upgrades.into(),
-        version: if run.upgrades { PREVIOUS_VERSION } else { ClusterVersion::NEWEST },
+        version: if run.upgrades { run.upgrades_from } else { ClusterVersion::NEWEST },
         ..ClusterConfig::initial(ring.clone())
     }
 }

@@ -245,8 +245,8 @@ def update(
     update could apply the change twice.
 
     Unless `ttl` or `content_type` is given, the latest expiry and the newest sibling's content type are kept.
-    A `renew` between the read and the write is preserved. With siblings, a renewal can be lost if it is still
-    in progress or on the other side of a network partition.
+    A `renew` between the read and the write is preserved. With siblings, a renewal can be lost during a
+    failure, such as a network partition.
     """
 
     def write(got: Got, value: Data) -> Steps[Written]:

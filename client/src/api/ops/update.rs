@@ -58,7 +58,7 @@ type Change<'a, T, E> = dyn FnMut(Option<T>) -> Result<Update<T>, E> + Send + 'a
 /// that is updated as JSON, as after a patch.
 ///
 /// A TTL renewal between the read and the write is preserved. In a siblings bucket, however, a renewal can be
-/// lost if it is still in progress or on the other side of a network partition.
+/// lost during a failure, such as a network partition.
 ///
 /// # Errors
 ///

@@ -201,7 +201,7 @@ fn retry_dated_by_slow_clock_stays_retryable_if_cluster_time_arrives_meanwhile()
 #[test]
 fn low_disk_forwards_puts_but_coordinates_deletes() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.find_owned_or_unowned_key(true);
+    let key = fixture.keys_coordinated_here().next().unwrap();
     fixture.node.update_host_status(HostStatus { disk_low: true, ..HostStatus::default() });
     fixture.put(&key, |_| {});
     assert_eq!((forward_count(&mut fixture), fixture.take_replicate_messages().len()), (1, 0));

@@ -398,7 +398,8 @@ fn gc_voter_limits_concurrent_requests() {
     let request = fence(&fixture, &key);
     send_request(&mut fixture, 2, request);
     let (_, most) = fixture.node.components.gc.voter.request_count_and_limit();
-    let keys: Vec<String> = (0..=most).map(|number| number.to_string()).collect();
+    let keys: Vec<String> =
+        fixture.keys_coordinated_here().filter(|it| *it != key).take(most + 1).collect();
     for key in &keys {
         fixture.delete(key, None);
     }

@@ -627,6 +627,13 @@ impl Fixture {
         self.find_key(|_, owners| owners.contains(&node_id(1)) == owned)
     }
 
+    /// Returns keys whose conditional writes and deletes this node coordinates.
+    pub(crate) fn keys_coordinated_here(&self) -> impl Iterator<Item = String> {
+        let cluster = &self.node.shared.cluster;
+        let keys = (0..100_000).map(|number| format!("key-{number}"));
+        keys.filter(|key| cluster.owners(&record_key(cluster, key))[0] == node_id(1))
+    }
+
     /// Returns a key whose record key and owners satisfy `meets`.
     pub(crate) fn find_key(&self, meets: impl Fn(&RecordKey, &[NodeId]) -> bool) -> String {
         let cluster = &self.node.shared.cluster;

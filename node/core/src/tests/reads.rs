@@ -383,8 +383,9 @@ fn read_of_deleted_key_keeps_waiting_if_all_repairs_are_overdue() {
 fn read_before_write_stops_waiting_for_repair_before_it_is_too_old() {
     let mut fixture = Fixture::new(3);
     fixture.stop_peer(node_id(3));
-    fixture.store_raw_record("cart", fixture.record_written_by_peer("cart", "milk"));
-    let write = fixture.put("cart", |write| write.condition = Condition::IfAbsent);
+    let key = &fixture.keys_coordinated_here().next().unwrap();
+    fixture.store_raw_record(key, fixture.record_written_by_peer(key, "milk"));
+    let write = fixture.put(key, |write| write.condition = Condition::IfAbsent);
     let (from, id) = take_fetches(&mut fixture)[0];
     fixture.receive_from(from, fetch_reply(id, ReplicaKeyState::Absent));
     fixture.advance_ms(900);

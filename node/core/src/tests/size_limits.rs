@@ -62,7 +62,7 @@ fn oversized_record_can_be_read_and_shrunk_but_not_grown() {
     );
     assert_eq!(fixture.table_contents(Table::Objects), before);
 
-    patch(fixture, nested_document(1, "null"), false);
+    patch(fixture, nested_document(1, "3"), false);
     let complete = read(fixture, true);
     assert_eq!((complete.conflicts.len(), complete.omitted_conflicts), (79, 0));
 }

@@ -164,7 +164,8 @@ fn coordinating_fallback_with_full_disk_is_replaced_again_after_config_change() 
 /// corrupt record.
 fn after_failed_read(change: fn(&mut WriteRequest)) -> (Fixture, u64) {
     let mut fixture = Fixture::new(3);
-    let put = fixture.put("cart", |write| {
+    let key = fixture.keys_coordinated_here().next().unwrap();
+    let put = fixture.put(&key, |write| {
         write.w = Some(1);
         write.sloppy = Some(false);
         change(write);
@@ -181,7 +182,7 @@ fn failed_read_before_write_fails_conditional_put_but_not_retried_put() {
     fixture.expect_written(retry);
     let (fixture, conditional) = after_failed_read(|write| write.condition = Condition::IfAbsent);
     assert_eq!(fixture.error_code(conditional), "unavailable");
-    assert!(fixture.stored_record("cart").is_none());
+    assert!(fixture.table_contents(Table::Objects).is_empty());
 }
 
 #[test]

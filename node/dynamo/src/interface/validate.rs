@@ -137,7 +137,7 @@ pub fn validate(
     }
     let is_forwarded = matches!(source, WriteSource::Forwarded { .. });
     // Nodes of release 0.6 omit an empty sort key when they forward a write.
-    let sort = request.sort.as_deref().or(is_forwarded.then_some(&[]));
+    let sort = request.sort.as_deref().or_else(|| is_forwarded.then_some(&[]));
     let (bucket, record_key) = resolve_bucket_and_key(cx, &request.bucket, &request.key, sort)?;
     if cx.cluster.catalogue.check_writable(&request.bucket, &bucket)? {
         require_bulk_load_ticket(request)?;
@@ -337,10 +337,10 @@ fn validate_eventual(
     if rules.ttl_start == TtlStartPoint::FirstAttempt {
         request.expires_at_ms = timing.expires_at_ms;
     }
-    let removes_nothing = request.value.is_none()
-        && request.basis == Some(WriteBasis::MissingKey)
-        && !is_blind
-        && !rules.uses_timestamps;
+    let knows_no_value = request.basis == Some(WriteBasis::MissingKey)
+        || parts.context.is_partial && parts.context.values_hash == 0;
+    let removes_nothing =
+        request.value.is_none() && knows_no_value && !is_blind && !rules.uses_timestamps;
     let precondition = match request.condition {
         Condition::None | Condition::IfExists
             if !effect.coordination_rules().replaces_context && request.context.is_some() =>
@@ -349,8 +349,7 @@ fn validate_eventual(
         }
         Condition::None if removes_nothing => Precondition::NoKnownValue,
         Condition::IfExists if removes_nothing => {
-            let message =
-                "a delete with an empty context removes nothing, so it cannot require a value";
+            let message = "the context of this delete covers no value, so it cannot require one";
             return Err(ErrorBody::new(ErrorCode::Conflict, message)
                 .not_applied()
                 .with_advice("Read the key again"));
@@ -364,6 +363,7 @@ fn validate_eventual(
         needs_one_coordinator: request.condition != Condition::None
             || precondition != Precondition::None
             || request.value.is_none()
+            || request.update == UpdateKind::Renew
             || effect.depends_on_document(&parts.context),
         // Leave the write's condition out of the hash, because `update` drops it during a failure.
         request_hash: retry_detection_hash(request, Condition::None),
@@ -416,7 +416,9 @@ fn validate_strong(
         // The size of an append's result is known only when the proposer applies the append.
         value_bytes_max: parts.bucket.info.value_bytes_max as usize,
         may_run_elsewhere: timing.retry.may_be_retry(),
-        dedup_proof: if timing.retry.may_be_retry() {
+        dedup_proof: if timing.is_past_retry_window {
+            apply::NotARetryEvidence::Nothing
+        } else if timing.retry.may_be_retry() {
             apply::NotARetryEvidence::SendTimeOnly
         } else {
             apply::NotARetryEvidence::StateUnchanged

@@ -18,7 +18,7 @@ use quorate_wire::Limit;
 use super::{
     coordinator_state::{NextWriteStep, PreReadResult, WriteCoordinator},
     errors,
-    forward::{ATTEMPT_TIMEOUT_DIVISOR, CoordinatorCandidates, is_caused_by_load},
+    forward::{CoordinatorCandidates, is_caused_by_load, slow_coordinator_timeout},
 };
 use crate::get::PRE_READ_AGE_MAX;
 
@@ -52,8 +52,8 @@ impl LocalApplyPhase {
         let timeout = if coordinator.request.is_none() {
             PRE_READ_AGE_MAX
         } else if coordinator.write.needs_one_coordinator {
-            let share = coordinator.deadline.since(cx.now.mono) / ATTEMPT_TIMEOUT_DIVISOR;
-            share.clamp(SLOW_DISK_FAILOVER_TIMEOUT, PRE_READ_AGE_MAX)
+            slow_coordinator_timeout(coordinator.deadline.since(cx.now.mono))
+                .max(SLOW_DISK_FAILOVER_TIMEOUT)
         } else {
             SLOW_DISK_FAILOVER_TIMEOUT
         };

@@ -73,7 +73,7 @@ fn not_applied_error(why: &str) -> ErrorBody {
 }
 
 /// Returns the error for a retry so old that its key may no longer store its operation id.
-fn retry_too_old_error(write: &EventualWrite) -> ErrorBody {
+pub(super) fn retry_too_old_error(write: &EventualWrite) -> ErrorBody {
     let key = &write.record_key;
     let message = format!(
         "key {key} no longer remembers whether this write was already applied, so this \
@@ -104,8 +104,7 @@ fn too_large_error(write: &EventualWrite, bytes: usize, bytes_max: usize) -> Err
 fn precondition_error(write: &EventualWrite) -> ErrorBody {
     let key = &write.record_key;
     if write.precondition == Precondition::NoKnownValue {
-        let message =
-            format!("key {key} has a value, which a delete with an empty context cannot remove");
+        let message = format!("key {key} has a value, but the context of this delete covers none");
         return ErrorBody::new(ErrorCode::Conflict, message)
             .not_applied()
             .with_advice("Omit the context, or read the key and use the new one");
@@ -186,10 +185,14 @@ pub(super) fn local_rejection_error(write: &EventualWrite, rejection: &Rejection
         .with_cause(Cause::BehindContext),
         Rejection::Overtaken => ErrorBody::new(
             ErrorCode::Conflict,
-            format!("the document in key {key} is deleted, has expired, or has changes that the context has not seen"),
+            format!("document {key} is deleted, has expired, or has changes that the context has not seen"),
         )
         .not_applied()
-        .with_advice("Read the key again, and use the new context")
+        .with_advice(if write.context.is_partial {
+            "Read the key again, or use the `merge_context` that came with the merged document"
+        } else {
+            "Read the key again, and use the new context"
+        })
         .with_cause(Cause::FieldsChanged),
         Rejection::OutdatedContext => {
             counter_compacted_error(write).with_cause(Cause::CounterCompacted)

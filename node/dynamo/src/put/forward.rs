@@ -47,7 +47,7 @@ const CLIENT_DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(100);
 const WAIT_FOR_NEXT_RING_TIMEOUT: Duration = Duration::from_millis(500);
 /// A coordinator gets at most `1 / ATTEMPT_TIMEOUT_DIVISOR` of the remaining time before another one is
 /// asked.
-pub(super) const ATTEMPT_TIMEOUT_DIVISOR: u32 = 5;
+const ATTEMPT_TIMEOUT_DIVISOR: u32 = 5;
 /// The least time that a strong read waits for one proposer.
 const STRONG_READ_ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(80);
 /// The round trips allowed for a Paxos proposer, enough to lose a round or two.
@@ -177,7 +177,8 @@ pub struct ForwardOp {
     /// When the wait that ends at `retry_at` began.
     waiting_since: Instant,
     /// Up to this time, a write with a fixed coordinator waits for one that is slow but not silent.
-    patient_until: Instant,
+    wait_until: Instant,
+    probe_at: Option<Instant>,
     stale_epoch_backoff: ResendTimer,
     /// The deadline given to coordinators. It precedes `deadline` so that their errors, which name the failed
     /// replicas, arrive in time.
@@ -209,7 +210,8 @@ impl ForwardOp {
             deferred_response: None,
             retry_at: deadline,
             waiting_since: cx.now.mono,
-            patient_until: cx.now.mono + left / ATTEMPT_TIMEOUT_DIVISOR,
+            wait_until: cx.now.mono + slow_coordinator_timeout(left),
+            probe_at: None,
             stale_epoch_backoff: ResendTimer::new(STALE_RING_BACKOFF_MIN)
                 .with_max_pause(STALE_RING_BACKOFF_MAX),
             coordinator_deadline: cx.now.mono + left.saturating_sub(margin),
@@ -267,18 +269,29 @@ impl ForwardOp {
         id
     }
 
+    /// Waits for a coordinator. A fixed one is probed halfway, unless it has shown that it is running.
     fn wait_for(&mut self, cx: &Cx<'_>, node: NodeId) {
+        let timeout = self.attempt_timeout(cx, node);
         self.waiting_since = cx.now.mono;
-        self.retry_at = cx.now.mono + self.attempt_timeout(cx, node);
+        self.retry_at = cx.now.mono + timeout;
+        let may_extend =
+            self.coordinators.order == CoordinatorOrder::Fixed && self.retry_at < self.wait_until;
+        self.probe_at = may_extend.then(|| cx.now.mono + timeout / 2);
     }
 
-    /// Returns the key's fixed coordinator if it has not responded to the write, but has sent other messages.
-    fn busy_coordinator(&self, cx: &Cx<'_>) -> Option<NodeId> {
-        let &(_, node) = self.attempts.last()?;
-        (self.coordinators.order == CoordinatorOrder::Fixed
-            && cx.now.mono < self.patient_until
-            && cx.cluster.heartbeats.has_heard_since(node, self.waiting_since))
-        .then_some(node)
+    /// Gives a fixed coordinator more time if it has sent any message meanwhile, or probes it if that is due.
+    fn check_on_fixed_coordinator(&mut self, cx: &mut Cx<'_>) {
+        let (now, heartbeats) = (cx.now.mono, &cx.cluster.heartbeats);
+        let is_probe_due = self.probe_at.take_if(|at| *at <= now).is_some();
+        let Some(&(_, node)) = self.attempts.last() else { return };
+        if self.coordinators.order != CoordinatorOrder::Fixed || self.wait_until <= now {
+            return;
+        }
+        if heartbeats.has_heard_since(node, self.waiting_since) {
+            self.wait_for(cx, node);
+        } else if is_probe_due && node != cx.cluster.me {
+            heartbeats.probe(cx.out, now, node);
+        }
     }
 
     /// Sends the write to the next coordinator. False if there is none.
@@ -418,6 +431,9 @@ impl ForwardOp {
         if self.coordinators.is_strong() {
             return rpc_timeout;
         }
+        // A second coordinator could break a condition, so a fixed one gets a larger part of the time.
+        let share =
+            if self.coordinators.order == CoordinatorOrder::Fixed { share * 2 } else { share };
         rpc_timeout.min(share.max(cx.limits.replica_timeout_min))
     }
 
@@ -572,12 +588,9 @@ impl ForwardOp {
         if self.deadline <= now {
             return cx.finish_with_error(self.origin, self.timeout_error(cx));
         }
-        if self.retry_at <= now {
-            if let Some(node) = self.busy_coordinator(cx) {
-                self.wait_for(cx, node);
-            } else if !(has_time && self.try_next_coordinator(cx)) {
-                self.retry_at = self.deadline;
-            }
+        self.check_on_fixed_coordinator(cx);
+        if self.retry_at <= now && !(has_time && self.try_next_coordinator(cx)) {
+            self.retry_at = self.deadline;
         }
         self.next_wakeup()
     }
@@ -641,6 +654,11 @@ impl ForwardOp {
     }
 }
 
+/// Returns how much of its remaining time a write gives a fixed coordinator that is slow, but running.
+pub(super) fn slow_coordinator_timeout(time_left: Duration) -> Duration {
+    (time_left / 2).min(Duration::from_secs(1))
+}
+
 /// True if a coordinator that reaches this limit is only busy.
 pub(super) const fn is_caused_by_load(limit: Limit) -> bool {
     matches!(limit, Limit::KeyQueue | Limit::ReplicaKeys)
@@ -663,7 +681,9 @@ impl Operation for ForwardOp {
     }
 
     fn next_wakeup(&self) -> StepOutcome {
-        StepOutcome::WaitUntil(self.retry_at.min(self.deadline))
+        StepOutcome::WaitUntil(
+            self.probe_at.unwrap_or(self.deadline).min(self.retry_at).min(self.deadline),
+        )
     }
 
     fn operation_flags(&self) -> OperationFlags {

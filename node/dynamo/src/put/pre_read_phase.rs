@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_gossip::Instant;
-use quorate_model::versions::mode::ReadBeforeWriteRule;
+use quorate_model::versions::{VersionSet, mode::ReadBeforeWriteRule};
 use quorate_runtime::{
     context::Cx,
     effect::internal_message::{LocalWorkResult, ReadOutcome},
@@ -12,6 +12,7 @@ use quorate_wire::{ErrorBody, ErrorCode};
 
 use super::{
     coordinator_state::{NextWriteStep, PreReadResult, WriteCoordinator},
+    errors,
     pre_read::{PreReadRequirement, plan_pre_read},
 };
 use crate::{
@@ -90,22 +91,31 @@ impl WritePreparation {
         let Self::Reading { valid_until } = *self else {
             unreachable!("a write waits for the lease only after its read has ended");
         };
+        let write = &coordinator.write;
+        let is_unknown = |found: &VersionSet| found.find_applied_op(write.op).is_none();
         match outcome {
+            ReadOutcome::Quorum(found, _)
+                if write.timing.is_past_retry_window && is_unknown(&found) =>
+            {
+                NextWriteStep::Fail(errors::retry_too_old_error(write))
+            }
             ReadOutcome::Quorum(..) if valid_until < cx.now.mono => coordinator.restart_as_retry(),
             ReadOutcome::Quorum(found, gc_epoch) => {
                 NextWriteStep::Apply(PreReadResult(Some(found), gc_epoch))
             }
             ReadOutcome::Failed(error, seen) => {
-                let write = &coordinator.write;
                 let is_optional =
                     matches!(plan_pre_read(coordinator), PreReadRequirement::BestEffort(_))
                         || may_overwrite_lost_key(cx, write);
-                if !is_optional || error.code != ErrorCode::Unavailable {
+                if !is_optional
+                    || write.timing.is_past_retry_window
+                    || error.code != ErrorCode::Unavailable
+                {
                     return NextWriteStep::Fail(error);
                 }
                 // Only a quorum can show that the write is new, but one record shows that it is not.
                 if let Some((seen, gc_epoch)) = seen
-                    && seen.find_applied_op(write.op).is_some()
+                    && !is_unknown(&seen)
                 {
                     return NextWriteStep::Apply(PreReadResult(Some(seen), gc_epoch));
                 }

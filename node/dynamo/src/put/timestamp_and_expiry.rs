@@ -35,15 +35,24 @@ const UUID_TIME_AHEAD_MAX_MS: u64 = 3_600 * 1_000;
 /// milliseconds. `None` if there is none, or it is more than a week from `time_ms`.
 #[must_use]
 pub fn send_time_in_op_id(op_id: u128, time_ms: u64) -> Option<u64> {
-    let OpIdParts::Sequenced { date_ms, .. } = OpIdParts::from_op_id(op_id) else {
+    let is_sequenced = matches!(OpIdParts::from_op_id(op_id), OpIdParts::Sequenced { .. });
+    plausible_time_in_op_id(op_id, time_ms).filter(|_| is_sequenced)
+}
+
+/// Like [`send_time_in_op_id`], but also returns the time in a version 7 UUID.
+fn plausible_time_in_op_id(op_id: u128, time_ms: u64) -> Option<u64> {
+    let (OpIdParts::Sequenced { date_ms: ms, .. } | OpIdParts::UuidV7 { clock_ms: ms }) =
+        OpIdParts::from_op_id(op_id)
+    else {
         return None;
     };
-    (date_ms != 0 && date_ms.abs_diff(time_ms) <= OP_ID_TIME_DEVIATION_MAX_MS).then_some(date_ms)
+    (ms != 0 && ms.abs_diff(time_ms) <= OP_ID_TIME_DEVIATION_MAX_MS).then_some(ms)
 }
 
 /// The times of a write, in unix milliseconds, and whether it is a retry.
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(test, derive(Default))]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct WriteTimestamps {
     /// The time of the write's first attempt, or the current time if that is unknown.
     pub(crate) issued_ms: u64,
@@ -54,6 +63,9 @@ pub(crate) struct WriteTimestamps {
     /// True if this node did not know the cluster's time when it determined these times.
     pub(crate) is_estimated: bool,
     pub(crate) retry: RetryStatus,
+    /// True for a marked retry whose first attempt a key may have forgotten without a trace, for example
+    /// together with its tombstone.
+    pub(crate) is_past_retry_window: bool,
     pub(crate) expires_at_ms: Option<u64>,
     /// True if the write cannot be applied without the cluster's time.
     pub(crate) needs_cluster_time: bool,
@@ -106,6 +118,8 @@ impl WriteTimestamps {
             RetryHandling::Subtracted | RetryHandling::Merged => retry.is_resent(),
         };
         let sent_ms = in_id_ms.or(explicit_ms);
+        let first_sent_ms = explicit_ms.or_else(|| plausible_time_in_op_id(op_id, time_ms));
+        let is_old = |sent_ms: u64| Some(sent_ms.saturating_add(OP_ID_RETENTION_MS)) < confirmed_ms;
 
         let is_extended =
             retry.may_be_retry() && bucket.mode_rules().ttl_start != TtlStartPoint::Proposal;
@@ -124,6 +138,7 @@ impl WriteTimestamps {
             is_dated_here: sent_ms.is_none(),
             is_estimated: confirmed_ms.is_none(),
             retry,
+            is_past_retry_window: write.resent && first_sent_ms.is_some_and(is_old),
             expires_at_ms,
             needs_cluster_time: has_ttl || bucket.mode_rules().uses_timestamps || is_unreliable,
         })

@@ -3,23 +3,13 @@
 use bytes::Bytes;
 use quorate_wire::{Condition, Mode, UpdateKind, WriteBasis, WriteRequest};
 
-use super::{AtomicCommandGroup, KeyQueue};
+use super::{AtomicCommandGroup, KeyQueue, SeenState};
 use crate::{
     command::EffectOnValue,
     commands::CommandEnv,
     document_as_hash,
     value::{KeyState, Value},
 };
-
-/// What a batch knew about its key before its commands ran.
-pub(super) struct SeenState {
-    pub(super) exists: bool,
-    pub(super) expires_at_ms: Option<u64>,
-    /// The version of a strong key.
-    pub(super) version: Option<u64>,
-    /// The context of any other key.
-    pub(super) context: Option<Bytes>,
-}
 
 impl<W> KeyQueue<W> {
     /// Builds the write that stores `entry`, the batch's result.

@@ -221,6 +221,12 @@ impl Heartbeats {
         self.peers.get(&node).is_none_or(|peer| !peer.is_unreachable())
     }
 
+    /// Sends a peer an extra heartbeat, which does not count as missed.
+    pub fn probe(&self, out: &mut Outbox, now: Instant, node: NodeId) {
+        let (id, addresses) = (self.heartbeat_id_at(now), self.own_addresses.clone());
+        out.send(node, TrafficClass::Gossip, Message::Heartbeat { id, addresses });
+    }
+
     /// True if a message from the peer has arrived after `since`.
     pub fn has_heard_since(&self, node: NodeId, since: Instant) -> bool {
         self.peers.get(&node).is_some_and(|peer| Some(since) < peer.heard_at)

@@ -262,7 +262,7 @@ async fn execute_write(
         set_sibling_and_conflict_counts(headers, &reply.siblings);
     }
     if let Some(context) =
-        reply.own_context.or(reply.unread_context.is_none().then_some(reply.context))
+        reply.own_context.or_else(|| reply.unread_context.is_none().then_some(reply.context))
     {
         set_context(headers, &Context::from_bytes(context));
     }

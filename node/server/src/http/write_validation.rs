@@ -226,7 +226,7 @@ impl UnvalidatedWrite<'_> {
             sloppy: self.sloppy,
             timeout_ms: self.timeout_ms,
             basis: (self.keeps_ttl.then_some(WriteBasis::CopiedExpiry))
-                .or((deletes && has_empty_context).then_some(WriteBasis::MissingKey)),
+                .or_else(|| (deletes && has_empty_context).then_some(WriteBasis::MissingKey)),
             guard,
             ..WriteRequest::default()
         };

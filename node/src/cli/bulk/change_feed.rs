@@ -4,7 +4,7 @@ use std::{
     ffi::OsString,
     fs::{self, File},
     io::{self, ErrorKind, Write as _},
-    os::{fd::AsFd as _, unix::fs::FileTypeExt as _},
+    os::unix::fs::FileTypeExt as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
     time::{Duration, Instant},
@@ -18,7 +18,7 @@ use super::record::BulkRecord;
 use crate::cli::{
     failure::Failure,
     terminal::{
-        output::{CommandOutput, print_to_stderr},
+        output::{CommandOutput, print_to_stderr, stdout_as_file},
         watch::WaitReasonPrinter,
     },
 };
@@ -153,7 +153,7 @@ impl FeedArgs {
         if self.cursor_file.is_none() || !self.command.is_empty() {
             return Ok(None);
         }
-        let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+        let stdout = stdout_as_file()?;
         let kind = stdout.metadata()?.file_type();
         if kind.is_fifo() || kind.is_socket() {
             return Err(Failure::usage(

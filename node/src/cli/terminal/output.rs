@@ -8,7 +8,9 @@
 
 use std::{
     collections::BTreeMap,
+    fs::File,
     io::{self, BufWriter, IsTerminal as _, Write},
+    os::fd::AsFd as _,
     sync::LazyLock,
 };
 
@@ -182,6 +184,11 @@ impl Write for ExitOnBrokenPipeStdout {
     fn flush(&mut self) -> io::Result<()> {
         io::stdout().flush().inspect_err(exit_if_pipe_closed)
     }
+}
+
+/// Returns standard output as a file, to find out its type or to sync it.
+pub(crate) fn stdout_as_file() -> io::Result<File> {
+    io::stdout().as_fd().try_clone_to_owned().map(File::from)
 }
 
 /// Writes to stdout, escaped if that is a terminal. Unlike the other functions, returns a broken pipe.

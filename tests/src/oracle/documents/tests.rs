@@ -12,6 +12,7 @@ fn sequential_patches(patches: &[Value]) -> DocumentHistory {
     let write = |(patch, turn): (&Value, u64)| DocumentWrite {
         change: FieldChanges::patch(patch),
         context: None,
+        resolves: false,
         began: 10 * turn,
         read_sites: 1,
         applied: vec![10 * turn + 1],
@@ -106,6 +107,7 @@ fn delete_must_remove_exactly_fields_in_its_context() {
         sequential_patches(&[json!({"a": 0, "c": {}}), json!({"b": 1}), Value::Null]);
     let read = document.check(fields(json!({"a": 0, "c": {}}), &[]), ReadInfo::default());
     document.writes[2].context = Some(Rc::new(read.unwrap()));
+    document.writes[2].resolves = true;
     accepts(&document, json!({"b": 1}), &[]);
     rejects(&document, json!({"a": 0, "b": 1}), &[], "is back");
     rejects(&document, json!({"b": 1, "c": {}}), &[], "left over");

@@ -165,7 +165,7 @@ impl RecordModeBehavior for Document {
             return Context { field_hashes: FieldHashes::default(), ..whole }.into_partial();
         };
         let view = ResolvedDocument::from_document(self);
-        let field_hashes = known_fields::after_write(view, &read.field_hashes, edit.kind, sent);
+        let field_hashes = known_fields::after_write(self, read, edit.kind, sent);
         if field_hashes == whole.field_hashes && view.conflicts(usize::MAX).by_pointer.is_empty() {
             return whole;
         }

@@ -73,7 +73,8 @@ pub fn put(
 impl ClientPutOrDelete {
     /// True if reapplying this write is harmless, because its timestamp is no later than its first attempt's.
     pub(in crate::versions) fn is_safe_to_reapply(&self) -> bool {
-        self.timestamp.is_some_and(|at| Some(at.unix_ms()) <= self.sent_ms)
+        self.retry.must_keep_timestamp()
+            && self.timestamp.is_some_and(|at| Some(at.unix_ms()) <= self.sent_ms)
     }
 
     /// Returns the last-write-wins timestamp to store for this write; `None` in other modes.

@@ -160,7 +160,8 @@ impl Counter {
         // A compacted window comes last, because it may have begun under any TTL.
         let joined = joinable.map(|end| (end, self.ttl_of_window(end)));
         let joined = joined.min_by_key(|(_, ttl_ms)| ttl_ms.is_none());
-        let (end, ttl_ms) = joined.unwrap_or((new_end, new_end.at_ms().map(|_| bucket_ttl_ms)));
+        let (end, ttl_ms) =
+            joined.unwrap_or_else(|| (new_end, new_end.at_ms().map(|_| bucket_ttl_ms)));
         let subtotal = self.subtotals.entry(actor).or_default();
         // Mark the subtotal's expired increments as deleted, so that the new window does not revive them.
         subtotal.deleted = subtotal.current;

@@ -62,12 +62,14 @@ impl FieldHashes {
         FieldsReadByClient(self.0.clone())
     }
 
-    /// Returns the hash of each field that was read, and whether all of those are among the `put` and `stored`
-    /// fields. They are not if both have changed a field; the stored fields then stand in for its XOR group.
+    /// Returns the hash of each field that was read, and whether all are among the `put` and `stored`
+    /// fields. They are not if both have changed a field. The stored fields of its XOR group then count as
+    /// read only if `trusts_stored`.
     pub(super) fn recover_field_hashes(
         &self,
         put: &[(PathHash, &[u8])],
         stored: &[(PathHash, &[u8])],
+        trusts_stored: bool,
     ) -> (FieldsReadByClient, bool) {
         if !self.is_xor_compressed() {
             let known = FieldsReadByClient::from_fields(&[put, stored].concat());
@@ -86,7 +88,9 @@ impl FieldHashes {
             let found = sides.iter().find(is_as_read).cloned();
             let found = found.or_else(|| find_subset_xoring_to(sides.concat(), *xor));
             is_complete &= found.is_some();
-            read.extend(found.as_ref().unwrap_or(&sides[1]));
+            read.extend(
+                found.as_ref().or_else(|| trusts_stored.then_some(&sides[1])).into_iter().flatten(),
+            );
         }
         read.sort_unstable();
         (FieldsReadByClient(read), is_complete)

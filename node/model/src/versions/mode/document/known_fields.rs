@@ -6,34 +6,37 @@ use super::{
     edit::{EditKind, MERGED_DOCUMENT_FIELDS_MAX},
     field_hashes::{FieldHashes, FieldsReadByClient, PathHash},
     resolved_view::{ResolvedDocument, VisibleValue},
-    state::{Field, FieldContent},
+    state::{Document, Field, FieldContent},
 };
 use crate::{
     json::{self, Json, Object},
-    versions::version_vector::VersionVector,
+    versions::{causal_context::Context, version_vector::VersionVector},
 };
 
 /// Returns the fields that the client read before it sent `new`. `None` if a put cannot be merged without
 /// knowing more about them.
 pub(super) fn before_write(
     stored: ResolvedDocument<'_>,
-    read: &FieldHashes,
+    context: &Context,
     kind: EditKind,
     new: &Object,
 ) -> Option<FieldsReadByClient> {
+    let read = &context.field_hashes;
     if kind != EditKind::PutIfFieldsMatch && !read.is_xor_compressed() {
         return Some(read.to_fields_read_by_client());
     }
     let put = if kind.is_patch() { Vec::new() } else { fields_of(new) };
-    let (fields, is_complete) = read.recover_field_hashes(&put, &stored.visible_fields());
+    // The version vector of a whole context protects what was written later.
+    let (fields, is_complete) =
+        read.recover_field_hashes(&put, &stored.visible_fields(), !context.is_partial);
     (is_complete || kind.is_patch()).then_some(fields)
 }
 
 /// Returns the hashes of the fields that a client knows once it has sent a write: a put's own fields, or else
 /// those of the `stored` document that it has read or patched.
 pub(super) fn after_write(
-    stored: ResolvedDocument<'_>,
-    read: &FieldHashes,
+    stored: &Document,
+    read: &Context,
     kind: EditKind,
     sent: Option<&Bytes>,
 ) -> FieldHashes {
@@ -43,8 +46,10 @@ pub(super) fn after_write(
     if let Some(put) = sent.as_ref().filter(|_| !kind.is_patch()) {
         return FieldHashes::from_fields(put);
     }
-    let mut fields = stored.visible_fields();
-    let (read, _) = read.recover_field_hashes(&[], &fields);
+    let mut fields = ResolvedDocument::from_document(stored).visible_fields();
+    let later = stored.writes_by_dot().into_iter().filter(|(dot, _)| !read.vector.covers(*dot));
+    let is_only_change = !read.is_partial && later.count() <= 1;
+    let (read, _) = read.field_hashes.recover_field_hashes(&[], &fields, is_only_change);
     let patched = FieldsReadByClient::from_fields(&sent.unwrap_or_default());
     fields.retain(|(path, text)| read.contains(*path, text) || patched.contains(*path, text));
     FieldHashes::from_fields(&fields)
@@ -74,9 +79,7 @@ fn text_of(value: &Json) -> &[u8] {
     .leaf_json_text()
 }
 
-/// Checks that nobody else has changed the fields that a put changes.
-///
-/// A field that was read, and that both have changed or removed, is already noticed by [`before_write`].
+/// Compares the fields that a write names with what its client knows of them.
 pub(super) struct FieldCheck<'a> {
     pub(super) stored: ResolvedDocument<'a>,
     pub(super) read: &'a FieldsReadByClient,
@@ -84,8 +87,36 @@ pub(super) struct FieldCheck<'a> {
 }
 
 impl<'a> FieldCheck<'a> {
-    /// True if the put of `new` may change the object at `path`, whose stored state is `field`.
-    pub(super) fn passes(&self, field: &'a Field, path: PathHash, new: &Object) -> bool {
+    /// True if `new` writes a field that the context covers, although its client has not seen the value.
+    /// That client probably took the merged document from a write's response, but not its context.
+    pub(super) fn writes_unseen(
+        &self,
+        field: &'a Field,
+        path: PathHash,
+        new: &Object,
+        kind: EditKind,
+    ) -> bool {
+        self.stored.visible_children(field).any(|(child, stored)| {
+            let path = path.child_path_hash(&child.name);
+            match (stored, new.get(child.name())) {
+                (_, None) => false,
+                (VisibleValue::Object, Some(Json::Object(inner))) => {
+                    self.writes_unseen(child, path, inner, kind)
+                }
+                (_, Some(value)) if kind.writes_differences() && self.is_unedited(path, value) => {
+                    false
+                }
+                (_, Some(_)) => {
+                    !self.read.contains(path, stored.leaf_json_text())
+                        && child.any_entry_matches(|entry| self.vector.covers(entry.origin.dot))
+                }
+            }
+        })
+    }
+
+    /// True if nobody else has changed what the put of `new` changes in the object at `path`, which is stored
+    /// as `field`. A field that both have changed or removed is already noticed by [`before_write`].
+    pub(super) fn has_no_overlap(&self, field: &'a Field, path: PathHash, new: &Object) -> bool {
         let may_remove = self.stored.visible_children(field).all(|(child, value)| {
             let path = path.child_path_hash(&child.name);
             new.contains_key(child.name())
@@ -101,7 +132,7 @@ impl<'a> FieldCheck<'a> {
                     value,
                 ) {
                     (Some((child, VisibleValue::Object)), Json::Object(inner)) => {
-                        self.passes(child, path, inner)
+                        self.has_no_overlap(child, path, inner)
                     }
                     _ if self.read.contains(path, text_of(value)) => self.is_unedited(path, value),
                     (Some((child, _)), _) => self.is_as_read(child, path),

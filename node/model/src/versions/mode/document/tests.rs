@@ -5,3 +5,4 @@ mod merge_patch;
 mod merge_rules;
 mod reference_model;
 mod replica_fixture;
+mod unseen_values;

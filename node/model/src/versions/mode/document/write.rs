@@ -114,7 +114,7 @@ fn fields_shown_to_client(
     new: &json::Object,
 ) -> Result<Option<FieldsReadByClient>, Rejection> {
     let writes_a_part = kind.writes_differences() || kind.is_patch();
-    if writes_a_part && context.values_hash != 0 && !is_live {
+    if writes_a_part && context.values_hash != 0 && (!is_live || was_recreated(old, context)) {
         return Err(Rejection::Overtaken);
     }
     let is_overwrite = context.is_empty() && kind != EditKind::PutIfFieldsMatch;
@@ -124,14 +124,26 @@ fn fields_shown_to_client(
         return if replaces_unseen { Err(Rejection::Overtaken) } else { Ok(None) };
     }
     let stored = ResolvedDocument::from_document(old);
-    let read = known_fields::before_write(stored, &context.field_hashes, kind, new);
+    let read = known_fields::before_write(stored, context, kind, new);
     let passes = |read: &FieldsReadByClient| {
         let check = FieldCheck { stored, read, vector: &context.vector };
-        kind != EditKind::PutIfFieldsMatch
-            || !is_live
-            || check.passes(&old.root, PathHash::ROOT, new)
+        if kind == EditKind::PutIfFieldsMatch && is_live {
+            check.has_no_overlap(&old.root, PathHash::ROOT, new)
+        } else {
+            !(context.is_partial && check.writes_unseen(&old.root, PathHash::ROOT, new, kind))
+        }
     };
     read.filter(passes).map(Some).ok_or(Rejection::Overtaken)
+}
+
+/// True if none of the fields that the client read is left, and the document has once ended. It is then most
+/// likely another document under the same key.
+fn was_recreated(document: &Document, context: &Context) -> bool {
+    let is_expired =
+        |entry: &FieldEntry| entry.content == FieldContent::Expired && !entry.is_ttl_renewal();
+    !context.field_hashes.is_empty()
+        && (document.deleted_at_ms != 0 || document.root.any_entry_matches(is_expired))
+        && client_read_predates_expiry(context, document)
 }
 
 /// Returns the renewal entry to store with this write, if the document's expiry was set by a TTL renewal.

@@ -136,6 +136,8 @@ pub enum NotARetryEvidence {
     /// The proposer did not know the key's state when the request arrived. Only the request's send time
     /// can then show that it is not the retry of a forgotten operation.
     SendTimeOnly,
+    /// The request is a retry, and so old that the key may since have been deleted and purged.
+    Nothing,
 }
 
 /// Returns the ballot hashes of the operations that a strong key's state remembers.
@@ -171,7 +173,7 @@ impl StrongState {
             NotARetryEvidence::OpsAtArrival(ballot_hashes) => {
                 self.ops.iter().any(|known| ballot_hashes.contains(&known.ballot_hash))
             }
-            NotARetryEvidence::SendTimeOnly => false,
+            NotARetryEvidence::SendTimeOnly | NotARetryEvidence::Nothing => false,
         };
         // Every other operation that was dropped was sent no later than `dedup_horizon_ms`, so a command that
         // was sent later is not one of them.
@@ -420,8 +422,8 @@ pub fn apply(
     let mut draft = NextStateBuilder::new(base, floor);
     let ballot_hash = ballot.short_hash();
     let results = commands.iter().map(|command| {
-        let is_new =
-            base.strong_state().is_none_or(|strong| strong.can_detect_retry(command, now_ms));
+        let is_new = command.dedup_proof != NotARetryEvidence::Nothing
+            && base.strong_state().is_none_or(|strong| strong.can_detect_retry(command, now_ms));
         draft.apply(command, is_new, ballot_hash, now_ms)
     });
     let results = results.collect();

@@ -246,26 +246,11 @@ fn renewal_restores_fields_expired_on_other_replica() {
 }
 
 #[test]
-fn put_on_document_expired_since_read_requires_ttl() {
-    let mut replicas = starting_with(&put(0, r#"{"a":0,"b":0}"#).expiring_at(10));
-    let late = put(11, r#"{"a":0,"b":1}"#).with_context(&replicas.context(0));
-    assert_eq!(replicas.try_write(0, &late), Err(Rejection::Overtaken));
-    replicas.write(0, &late.expiring_at(50));
-    assert_eq!(replicas.converge(), r#"{"a":0,"b":1}"#);
-}
-
-#[test]
 fn concurrent_renewal_does_not_revive_replaced_fields() {
-    for is_created_again in [false, true] {
-        let mut replicas = starting_with(&put(0, r#"{"a":0,"b":0}"#).expiring_at(10));
-        let read = replicas.context(1);
-        replicas.write(0, &Request::new(EditKind::Renew, 5, "").expiring_at(50));
-        if is_created_again {
-            replicas.write(1, &patch(11, "{}"));
-        }
-        replicas.write(1, &put(12, r#"{"a":1}"#).with_context(&read).expiring_at(50));
-        assert_eq!(replicas.converge(), r#"{"a":1}"#);
-    }
+    let mut replicas = starting_with(&put(0, r#"{"a":0,"b":0}"#).expiring_at(10));
+    replicas.write(0, &Request::new(EditKind::Renew, 5, "").expiring_at(50));
+    replicas.write(1, &put(12, r#"{"a":1}"#).expiring_at(50));
+    assert_eq!(replicas.converge(), r#"{"a":1}"#);
 }
 
 #[test]

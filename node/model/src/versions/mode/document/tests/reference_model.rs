@@ -100,15 +100,27 @@ impl ReferenceDocument {
             flatten("", &serde_json::from_slice(text).unwrap(), &mut fields);
         }
         let is_patch = request.kind == EditKind::Patch;
+        let is_removal = |(path, text): (&String, &String)| {
+            text == "null" || fields.keys().any(|inner| inner != path && is_within(inner, path))
+        };
+        if is_patch && self.document().is_null() && fields.iter().all(is_removal) {
+            // It creates no document, and so cancels the objects of its other copies.
+            self.replaced.extend(fields.into_iter().map(|(path, text)| (path, date, text)));
+            return;
+        }
         let old = read.filter(|_| !is_patch).map_or_default(Self::visible_fields);
         let has_change = |parent: &str| {
             fields.iter().any(|(path, text)| is_within(path, parent) && old.get(path) != Some(text))
         };
         let mut written = fields.clone();
         written.retain(|path, _| path.is_empty() || has_change(path));
+        let shown = read.map_or_default(Self::visible_fields);
         let is_seen = |one: &Assignment| match read {
             Some(read) => {
+                let may_be_hidden =
+                    request.kind == EditKind::Delete || self.superseded.contains(one);
                 read.assignments.contains(one)
+                    && (may_be_hidden || shown.get(&one.0) == Some(&one.2))
                     || one.2 == OBJECT && written.get(&one.0) == Some(&one.2)
             }
             None => {

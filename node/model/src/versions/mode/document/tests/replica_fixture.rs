@@ -55,6 +55,17 @@ impl Request {
         self
     }
 
+    pub(super) fn options(&self) -> EditOptions {
+        EditOptions {
+            kind: self.kind,
+            sets_expiry: self.kind == EditKind::Put && self.write.context.is_empty()
+                || self.write.expires_at_ms.is_some(),
+            removes_without_context: false,
+            bytes_max: 1 << 16,
+            fields_max: FIELDS_MAX,
+        }
+    }
+
     pub(super) fn resent(&self) -> Self {
         let mut retry = self.clone();
         retry.write.retry = RetryStatus::Resent;
@@ -80,14 +91,7 @@ impl Replicas {
             siblings_max: 30,
             siblings_bytes_max: 1 << 20,
         };
-        let edit = EditOptions {
-            kind: request.kind,
-            sets_expiry: request.kind == EditKind::Put && request.write.context.is_empty()
-                || request.write.expires_at_ms.is_some(),
-            removes_without_context: false,
-            bytes_max: 1 << 16,
-            fields_max: FIELDS_MAX,
-        };
+        let edit = request.options();
         let local = Some(&self.states[at]).filter(|state| !state.version_vector().is_empty());
         let outcome = apply(local, &mut self.allocators[at], request.write.clone(), &checks, edit)?;
         let ClientWriteOutcome::NewVersion { version_set, .. } = outcome else {
