@@ -46,7 +46,7 @@ fn batch_shares_frames_and_conflict_fails_only_its_key() {
         assert_eq!(response.code(), (key == 7).then_some(ErrorCode::Conflict));
     }
     let frames = cluster.world.batches.frames - before;
-    assert!(frames <= 20, "{frames} frames; a single put takes six");
+    assert!(frames <= 30, "{frames} frames for three coordinators; a single put takes six");
     cluster.finish();
 }
 
@@ -89,7 +89,10 @@ fn put_retries_after_crash_in_write_batch_apply_each_key_once() {
         world.send_write_batch(0, attempts);
         cluster.wait(ms);
         cluster.world.crash(0, None);
-        assert!(ms < 50 || (0..KEYS).all(|key| cluster.world.record(1, key).is_some()));
+        // A batch skips the conditional writes that another replica has to coordinate.
+        let is_as_expected =
+            |key| cluster.world.record(1, key).is_some() == (cluster.owner(key, 0) == 0);
+        assert!(ms < 50 || (0..KEYS).all(is_as_expected));
         cluster.wait(3_000);
         for (response, put) in send_batch(&mut cluster, 1, &puts).iter().zip(&puts) {
             assert_eq!(response.ops(), [*put]);

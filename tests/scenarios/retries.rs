@@ -267,11 +267,9 @@ fn retry_of_possibly_forgotten_op_id_is_not_reapplied() {
         key.cluster.wait(UNTIL_IDS_AGE_MS);
         key.write_many(198);
         assert_eq!(exceeded_limit(key.resend(&foreign)), Some(Limit::RememberedOperations));
-        assert_eq!(
-            exceeded_limit(key.resend(&create)),
-            Some(Limit::RememberedOperations),
-            "{mode}"
-        );
+        // A counter still has this id, in the otherwise unused subtotal of the key's first replica.
+        let forgotten = (mode != Mode::Counter).then_some(Limit::RememberedOperations);
+        assert_eq!(key.resend(&create).err().map(|it| it.limit), forgotten.map(Some), "{mode}");
         assert_eq!(key.values(), [if key.uses_increments() { "1200" } else { "1" }]);
     }
 }

@@ -107,7 +107,7 @@ fn find(fixture: &mut Fixture, from: &str, to: &str, reverse: bool) -> String {
         }));
         let Some(Response::Query(page)) = fixture.reply_for(request) else { panic!("no page") };
         keys.extend(page.items.iter().map(|item| char::from(item.key[0])));
-        next = page.cursor.clone();
+        next.clone_from(&page.cursor);
     }
     keys
 }
