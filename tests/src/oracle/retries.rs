@@ -18,7 +18,8 @@ use crate::{
 const GUARANTEE: &str = "definite retry (P6)";
 /// For how long a key must recognise a retry, in nanoseconds.
 pub const RETRY_WINDOW: u64 = 30_000_000_000;
-const HOUR_MS: u64 = 3_600_000;
+/// An operation id that is this far ahead when its write begins may count as undated, in milliseconds.
+const AHEAD_MAX_MS: u64 = 1_900;
 
 /// Derives from the requests that nodes receive which retried writes even a busy key must not forget.
 #[derive(Debug, Default)]
@@ -148,10 +149,15 @@ impl World {
             // A node without cluster time dates a write by its own clock, and an increment by the client's.
             // Also, a counter subtotal without increments is compacted immediately.
             let has_old_writes = window <= self.now || self.options.classes.clock || is_counter;
-            let recent_ms = time_ms(self.now) - window / 1_000_000..time_ms(self.now) + HOUR_MS;
+            let op = self.history.find(&write.op_id).map(|index| self.history.op(index));
+            let began_ms = time_ms(op.map_or(self.now, |op| op.started));
+            let recent_ms = time_ms(self.now) - window / 1_000_000..began_ms + AHEAD_MAX_MS;
+            // Without a date, a second copy would get a later timestamp than the first.
+            let needs_date = write.resent && error.message.starts_with("too few replicas");
             // A node cannot tell a slow client clock from a retry that has outlasted its key's tombstone.
             let is_past_window = in_id_ms != 0 && in_id_ms + OP_ID_RETENTION_MS < time_ms(self.now);
-            let is_old = is_past_window || has_old_writes && !recent_ms.contains(&in_id_ms);
+            let is_old =
+                is_past_window || (has_old_writes || needs_date) && !recent_ms.contains(&in_id_ms);
             exempt_if(is_old, GUARANTEE, "an id has no date of the last 30 seconds") || lacks_time()
         } else {
             true

@@ -10,14 +10,15 @@
 //! reached its coordinator:
 //!
 //! - A prompt first attempt gets a timestamp above that on the coordinator's disk.
-//! - A library's retried or delayed write keeps the timestamp of its date, unless its context is later.
+//! - A library's retried or delayed write keeps the timestamp of its date, unless its context is later. A
+//!   conditional write is exempt: it must replace the value on which its condition was checked.
 
 use std::collections::BTreeMap;
 
 use quorate_core::node::Node;
 use quorate_model::versions::{ContextMacKey, HlcTimestamp};
 use quorate_runtime::message::Message;
-use quorate_wire::{OpIdParts, Request};
+use quorate_wire::{Condition, OpIdParts, Request};
 
 use super::{CheckResult, SiblingList, Violation};
 use crate::{
@@ -140,6 +141,7 @@ impl TimestampOracle {
         let seen = seen.flat_map(|&seen| &history.op(seen).timestamps).max();
         // Nodes can detect the delay only from the date in a library-generated operation id.
         if is_late
+            && op.condition == Condition::None
             && op.id.is_some_and(|id| !id.is_app_chosen)
             && matches!(other.outcome, OpStatus::Acknowledged { .. })
             && winner.is_some_and(|winner| winner < timestamp && seen < Some(&winner))
@@ -274,7 +276,7 @@ impl World {
                     .and_then(|record| record.version_set.ordering_timestamp());
                 stored.filter(|stored| timestamp <= *stored && purged < Some(*stored))
             }
-            Some(WriteArrival::Repeated) => {
+            Some(WriteArrival::Repeated) if op.condition == Condition::None => {
                 let key = &self.layout.record_keys[index_of(op.key)];
                 let secret = ContextMacKey::new(CONTEXT_SECRET);
                 let seen = op.seen.as_ref().and_then(|seen| {
@@ -285,7 +287,7 @@ impl World {
                     *original < timestamp && seen.map(HlcTimestamp::next) < Some(timestamp)
                 })
             }
-            Some(WriteArrival::First | WriteArrival::Other) | None => None,
+            Some(_) | None => None,
         };
         violated.map_or(Ok(()), |bound| {
             let detail = format!(

@@ -75,10 +75,22 @@ fn not_applied_error(why: &str) -> ErrorBody {
 /// Returns the error for a retry so old that its key may no longer store its operation id.
 pub(super) fn retry_too_old_error(write: &EventualWrite) -> ErrorBody {
     let key = &write.record_key;
-    let message = format!(
+    unrecognised_retry_error(format!(
         "key {key} no longer remembers whether this write was already applied, so this \
          attempt was not applied. Retrying will not help; read the key to check"
-    );
+    ))
+}
+
+/// Returns the error for a retry that must not be applied twice, and whose preliminary read has failed.
+pub(super) fn retry_unverified_error(write: &EventualWrite) -> ErrorBody {
+    let key = &write.record_key;
+    unrecognised_retry_error(format!(
+        "too few replicas of key {key} responded to tell whether this write was already \
+         applied, so this attempt was not applied. Retry later, or read the key to check"
+    ))
+}
+
+fn unrecognised_retry_error(message: String) -> ErrorBody {
     ErrorBody {
         limit: Some(Limit::RememberedOperations),
         ..ErrorBody::new(ErrorCode::UnknownOutcome, message)

@@ -5,7 +5,7 @@
 //! A retry reads to find out whether another coordinator has already applied it. If that read fails, the
 //! retry proceeds anyway, so that retries are as available as new writes. Unless one of the records that did
 //! arrive contains the operation, it may then be applied twice, but both versions have the same operation id,
-//! and merging reduces them to one.
+//! and merging reduces them to one. A retry for which that does not hold fails instead.
 
 #[cfg(test)]
 mod tests;

@@ -107,10 +107,7 @@ impl WritePreparation {
                 let is_optional =
                     matches!(plan_pre_read(coordinator), PreReadRequirement::BestEffort(_))
                         || may_overwrite_lost_key(cx, write);
-                if !is_optional
-                    || write.timing.is_past_retry_window
-                    || error.code != ErrorCode::Unavailable
-                {
+                if !is_optional || error.code != ErrorCode::Unavailable {
                     return NextWriteStep::Fail(error);
                 }
                 // Only a quorum can show that the write is new, but one record shows that it is not.
@@ -118,6 +115,9 @@ impl WritePreparation {
                     && !is_unknown(&seen)
                 {
                     return NextWriteStep::Apply(PreReadResult(Some(seen), gc_epoch));
+                }
+                if !may_be_applied_twice(write) {
+                    return NextWriteStep::Fail(errors::retry_unverified_error(write));
                 }
                 let gc_epoch = cx.replica.gc_epoch(write.record_key.token);
                 NextWriteStep::Apply(PreReadResult(None, gc_epoch))
@@ -157,6 +157,14 @@ impl WritePreparation {
             NextWriteStep::Apply(PreReadResult::NO_PRE_READ)
         }
     }
+}
+
+/// True if a second copy of this write would merge with the first. It would not if the first may be
+/// forgotten, or if the second would get a later timestamp because the write has no date.
+fn may_be_applied_twice(write: &EventualWrite) -> bool {
+    let gets_new_timestamp =
+        write.bucket.mode_rules().uses_timestamps && write.timing.sent_ms.is_none();
+    !write.timing.is_past_retry_window && !gets_new_timestamp
 }
 
 /// True if the key's state is lost on all replicas, and this write does not depend on it.

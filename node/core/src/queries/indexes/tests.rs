@@ -94,7 +94,7 @@ fn find(fixture: &mut Fixture, from: &str, to: &str, reverse: bool) -> String {
     let bound = |text: &str| Some(Bytes::copy_from_slice(text.as_bytes()));
     let mut keys = String::new();
     let mut next = Some(Bytes::new());
-    while let Some(cursor) = next {
+    while let Some(cursor) = next.take() {
         let request = fixture.request(Request::Query(QueryRequest {
             bucket: "default".to_owned(),
             source: QuerySource::Index("a".to_owned()),
