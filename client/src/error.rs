@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc};
 
 use bytes::Bytes;
-use quorate_wire::{Cause, Condition, ErrorBody, ErrorCode, Limit, Request};
+use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit, Request};
 use tokio::time::Instant;
 
 use crate::{contexts_and_ids::OpId, profile::ProfileError, tls::TlsError};
@@ -240,18 +240,10 @@ impl Error {
     }
 
     /// Converts the error of an update's write, which the caller cannot build again.
-    pub(crate) fn for_update(mut self, is_strong: bool) -> Self {
+    pub(crate) fn for_update(mut self) -> Self {
         self.op_id = None;
-        let unresolved = self.details.as_mut().and_then(|details| details.unresolved.as_mut());
-        let Some(Request::Put(write) | Request::Delete(write)) =
-            unresolved.map(|it| &mut it.request)
-        else {
+        if self.unresolved_write().is_none() {
             return self;
-        };
-        if !is_strong {
-            // Here a failed condition would not rule out a late first attempt. Without the condition, the
-            // write is applied once in any case, and its context protects concurrent values.
-            write.condition = Condition::None;
         }
         self.advising_to_resolve()
     }

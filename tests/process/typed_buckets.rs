@@ -157,7 +157,7 @@ async fn resolved_update_of_a_strong_key_is_applied_once_or_never() {
 }
 
 #[tokio::test]
-async fn resolved_update_keeps_concurrent_values_and_revives_none() {
+async fn resolved_update_never_overwrites_a_later_write() {
     let (cluster, client) = start(1).await;
     let sets = sets(&client);
     let replace = |key, member| sets.update(key, move |_| Update::Put([member].into()));
@@ -165,10 +165,13 @@ async fn resolved_update_keeps_concurrent_values_and_revives_none() {
     let lost = replace("lost", 1).await.unwrap_err();
     cluster.lose_next_response("siblings");
     let applied = replace("applied", 1).await.unwrap_err();
-    for (key, error, expected) in [("lost", lost, &[1, 2][..]), ("applied", applied, &[2])] {
+    let resolve = async |error| client.resolve(&error).await.map_err(|error| error.retry());
+    for (key, error, expected) in
+        [("lost", lost, Err(Retry::AfterReading)), ("applied", applied, Ok(Resolved::Applied))]
+    {
         replace(key, 2).await.unwrap();
-        assert_eq!(client.resolve(&error).await, Ok(Resolved::Applied));
-        assert!(sets.get(key).await.unwrap().value.unwrap().iter().eq(expected), "{key}");
+        assert_eq!(resolve(error).await, expected, "{key}");
+        assert!(sets.get(key).await.unwrap().value.unwrap().iter().eq(&[2]), "{key}");
     }
 
     let documents = client.bucket("document").json::<BTreeMap<String, u8>>();
@@ -176,8 +179,13 @@ async fn resolved_update_keeps_concurrent_values_and_revives_none() {
     cluster.lose_next_request("document");
     let lost = documents.update("k", |_| Update::Put(field("a"))).await.unwrap_err();
     documents.put("k", field("b")).await.unwrap();
-    assert_eq!(client.resolve(&lost).await, Ok(Resolved::Applied));
-    assert!(documents.get("k").await.unwrap().value.unwrap().keys().eq(["a", "b"]));
+    assert_eq!(resolve(lost).await, Err(Retry::AfterReading));
+    assert!(documents.get("k").await.unwrap().value.unwrap().keys().eq(["b"]));
+
+    cluster.lose_next_request("document");
+    let alone = documents.update("k", |_| Update::Put(field("c"))).await.unwrap_err();
+    assert_eq!(resolve(alone).await, Ok(Resolved::Applied));
+    assert!(documents.get("k").await.unwrap().value.unwrap().keys().eq(["c"]));
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

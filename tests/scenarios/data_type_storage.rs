@@ -188,7 +188,7 @@ fn set_add_survives_concurrent_remove() {
     assert_eq!(read(&mut cluster, 5).siblings.len(), 1);
 }
 
-/// Both sides of a partition apply ten adds. One side removes them, and the other has one more, which is older.
+/// Both sides of a partition apply ten adds. One side removes them, and the other has an older one too.
 #[test]
 fn set_add_survives_remove_of_many_later_adds() {
     let mut cluster = with_bucket(Mode::Siblings, true);

@@ -78,7 +78,8 @@ impl Routes {
             (true, true) => "&sort=",
         };
         format!(
-            "{method} {target}{sort} HTTP/1.1\r\n{headers}Host: localhost\r\nAuthorization: Bearer {token}\r\n\
+            "{method} {target}{sort} HTTP/1.1\r\n{headers}Host: localhost\r\n\
+             Authorization: Bearer {token}\r\n\
              Content-Type: application/{kind}\r\nConnection: close\r\n\
              Content-Length: {length}\r\n\r\n{body}"
         )

@@ -53,7 +53,8 @@ impl Client {
     /// - A copy of `error`, if its outcome is not unknown or cannot be resolved.
     /// - [`UnknownOutcome`](ErrorCode::UnknownOutcome), if the outcome is still unknown. If the new error's
     ///   [`retry`](Error::retry) is [`Retry::Resolve`], call this again after a pause. If it is
-    ///   [`Retry::AfterReading`], only the key's value can tell.
+    ///   [`Retry::AfterReading`], only the key's value can tell. Outside strong buckets, an update ends like
+    ///   this if another write came first: it is not applied now, but a failed node might hold it.
     pub async fn resolve(&self, error: &Error) -> Result<Resolved> {
         let Some(unresolved) = error.unresolved_write() else {
             return Err(error.clone());

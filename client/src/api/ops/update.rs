@@ -184,7 +184,7 @@ impl<'a, T: Send + 'static, E: From<Error>> UpdateBuilder<'a, T, E> {
             if error.code() != ErrorCode::Conflict
                 || time_until(deadline) < pause + 2 * began.elapsed()
             {
-                return Err(error.for_update(got.version.is_some()).into());
+                return Err(error.for_update().into());
             }
             sleep(pause).await;
         }

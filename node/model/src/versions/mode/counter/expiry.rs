@@ -131,8 +131,8 @@ impl Counter {
         end <= new_end && !(1..bucket_ttl_ms).contains(&self.ttl_of_window(end).unwrap_or(0))
     }
 
-    /// True if the subtotal of `actor` may take an increment that expires by `new_end`. Otherwise that needs a
-    /// new subtotal. See [`IncrementArgs::bucket_ttl_ms`].
+    /// True if the subtotal of `actor` may take an increment that expires by `new_end`. Otherwise that needs
+    /// a new subtotal. See [`IncrementArgs::bucket_ttl_ms`].
     #[must_use]
     pub fn subtotal_fits_ttl(
         &self,
