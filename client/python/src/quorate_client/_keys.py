@@ -10,7 +10,7 @@ from typing import Any, Literal, TypedDict, Unpack
 from ._arguments import Data, Omitted, Ttl, duration, invalid, is_header, to_body
 from ._call import Request, call
 from ._cluster import Cluster
-from ._errors import Conflict, InvalidArgument, QuorateError, Unavailable, not_applied
+from ._errors import Conflict, InvalidArgument, QuorateError, Unavailable, UnknownOutcome, not_applied
 from ._json import contains, decode_verbatim, encode
 from ._results import Got, Json, Written, parse_got, parse_written, source_text
 from ._steps import Pause, Steps, Timer, backoff
@@ -253,19 +253,23 @@ def update(
         def put(**condition: Any) -> Request:
             return _rewrite(got, bucket, key, value, ttl, content_type, **condition, **options)
 
+        # With w=1 the condition needs every replica, so leave time for a write without it.
+        needs_all = options.get("w") == 1
+        checked = put(if_match=got)
         try:
-            # With w=1 the condition needs every replica, so leave time for a write without it.
-            first = timer.half() if options.get("w") == 1 else timer
-            return (yield from send(cluster, put(if_match=got), first))
-        except Unavailable as error:
+            return (yield from send(cluster, checked, timer.half() if needs_all else timer))
+        except (Unavailable, UnknownOutcome) as error:
             if (
-                error.code != "unavailable"
+                not (error.code == "unavailable" or (needs_all and checked.maybe_applied))
                 or got.version is not None
                 or timer.remaining() < timer.timeout / 10
             ):
                 raise
         # Too few replicas can check the condition. Without it, a concurrent value becomes a sibling.
-        return (yield from send(cluster, put(context=got.context), timer))
+        unchecked = put(context=got.context)
+        if checked.maybe_applied:
+            unchecked.op_id, unchecked.maybe_applied = checked.op_id, True
+        return (yield from send(cluster, unchecked, timer))
 
     timer = cluster.timer(options.pop("timeout", None))
     read = read_before(write_request("PUT", bucket, key, **options), r)
