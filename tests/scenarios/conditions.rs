@@ -294,6 +294,48 @@ fn conditional_writes_continue_while_any_owner_is_paused() {
 }
 
 #[test]
+fn racing_updates_have_one_winner() {
+    for mode in [Mode::Siblings, Mode::Lww, Mode::Document, Mode::Strong] {
+        let mut key = Key::new(mode);
+        for round in 0..2 {
+            let read = key.get().context.filter(|_| round > 0);
+            let update = |key: &mut Key, node| {
+                key.put(&format!(r#"{{"n{node}":{round}}}"#), Condition::IfUnchanged, read.clone())
+            };
+            assert_eq!(key.race(update), 1, "{mode:?}");
+        }
+    }
+}
+
+#[test]
+fn update_succeeds_on_both_sides_as_soon_as_any_owner_is_cut_off() {
+    for position in 0..3 {
+        let mut key = Key::new(Mode::Siblings);
+        key.write("0", Condition::None, None).unwrap();
+        key.cluster.wait(100);
+        let (read, alone) = (key.get().context, key.owners()[position]);
+        let cut = |key: &mut Key, is_cut| {
+            for other in (0..NODES).filter(|other| *other != alone) {
+                key.cluster.world.network.set_cut(alone, other, is_cut);
+                key.cluster.world.network.set_cut(other, alone, is_cut);
+            }
+        };
+        cut(&mut key, true);
+        let small =
+            WriteRequest { w: Some(1), ..key.put("1", Condition::IfUnchanged, read.clone()) };
+        let large = key.put("2", Condition::IfUnchanged, read);
+        for serial in [key.start(alone, small), key.start((alone + 1) % NODES, large)] {
+            key.outcome(serial).unwrap();
+        }
+        cut(&mut key, false);
+        key.cluster.wait(60_000);
+        let mut values = key.values();
+        values.sort();
+        assert_eq!(values, ["1", "2"]);
+    }
+}
+
+#[test]
 fn new_conditions_and_contexts_wait_for_finalize() {
     let mut key = Key::with(Mode::Document, Options { upgrades: true, ..Options::fault_free(1) });
     assert_eq!(key.write("{}", Condition::IfExists, None), Err(ErrorCode::InvalidArgument));

@@ -84,14 +84,17 @@ export function needsReadAgain({ unrepeatable, headers }: Call, result: unknown)
   return isConflict && unrepeatable === true && headers?.["x-quorate-context"] === "";
 }
 
+const EDIT = { "x-quorate-edit": "true" };
+
 /** Builds the put of an update, keeping the newest sibling's content type and the latest expiry. */
-export function replace(target: BucketKey, value: unknown, options: T.PutOptions, old: T.Sibling[]): Call {
+export function replace(target: BucketKey, value: unknown, options: T.PutOptions, seen: T.Got): Call {
+  const { siblings: old, context: ifMatch } = seen;
   const end = Math.max(...old.map((sibling) => Number(sibling.expiresAt ?? Infinity)));
   const ttl = options.ttl ?? (end === Infinity ? "never" : undefined);
   const expiresAt = options.ttl === undefined && Number.isFinite(end) ? end : undefined;
-  const call = put(target, value, { contentType: old.at(-1)?.contentType, ...options, ttl });
+  const call = put(target, value, { contentType: old.at(-1)?.contentType, ...options, ttl, ifMatch });
   const keepsTtl = options.ttl === undefined && old.length > 0;
-  const headers = { ...call.headers, "x-quorate-keep-ttl": keepsTtl ? "true" : undefined };
+  const headers = { ...call.headers, ...EDIT, "x-quorate-keep-ttl": keepsTtl ? "true" : undefined };
   return { ...call, headers, expiresAt, unrepeatable: true };
 }
 
@@ -104,9 +107,9 @@ export function edit(target: BucketKey, text: string, options: T.EditOptions, se
     return { ...call, unrepeatable: true };
   }
   const typed = { ...options, contentType: siblings[0] ? siblings[0].contentType : "application/json" };
-  if (version !== undefined) return replace(target, text, { ...typed, ifMatch: context }, siblings);
+  if (version !== undefined) return replace(target, text, typed, seen);
   const call = put(target, text, { ...typed, context });
-  return { ...call, headers: { ...call.headers, "x-quorate-edit": "true" }, unrepeatable: true };
+  return { ...call, headers: { ...call.headers, ...EDIT }, unrepeatable: true };
 }
 
 export function adminCall(method: "PUT" | "DELETE", path: string, json?: string): Call {

@@ -5,8 +5,8 @@ import * as calls from "./calls.js";
 import { adminCall, pathOf, LONG_POLL_MS } from "./calls.js";
 import * as check from "./validate.js";
 import type { OptionsArg } from "./validate.js";
-import { ConflictError, invalid, QuorateError, UnavailableError } from "./errors.js";
-import { contains, encode, isPlain, type JsonObject, sourceTexts } from "./json.js";
+import { ConflictError, invalid, QuorateError } from "./errors.js";
+import { encode, isPlain, type JsonObject, objectsIn } from "./json.js";
 import { Listing, type Page } from "./listing.js";
 import { Lease, type Lock } from "./lock.js";
 import * as many from "./multi-key.js";
@@ -166,19 +166,9 @@ export class Client {
     const target = calls.target(bucket, key);
     check.callback(merge, "merge");
     const prepare = ({ values }: T.Got) => merge(values);
-    return this.#readModifyWrite(target, options, prepare, async (value, got, sendOptions) => {
-      const { siblings, context, version } = got;
-      const put = (conditions: T.Conditions) =>
-        calls.replace(target, value, { ...options, ...conditions }, siblings);
-      try {
-        return await this.#write(put({ ifMatch: context }), sendOptions);
-      } catch (error) {
-        const isUnavailable = error instanceof UnavailableError && error.code === "unavailable";
-        if (!isUnavailable || version !== undefined) throw error;
-        // Too few replicas can check the condition. Without it, a concurrent value becomes a sibling.
-        return this.#write(put({ context }), { ...sendOptions, began: now() });
-      }
-    });
+    return this.#readModifyWrite(target, options, prepare, (value, got, sendOptions) =>
+      this.#write(calls.replace(target, value, options, got), sendOptions),
+    );
   }
 
   /**
@@ -203,9 +193,12 @@ export class Client {
     check.callback(change, "change");
     const prepare = async (got: T.Got) => {
       const document = wire.documentOf<Shape>(got) ?? {};
+      const parts = objectsIn(document);
       const result = await change(document);
       const edited = encode(document);
-      if (edited === (sourceTexts.get(document) ?? "{}") && isPlain(result) && !contains(document, result)) {
+      // An arrow function may return a part by accident, as from `pop`. Anything else is meant as the result.
+      const isOther = isPlain(result) && ![...parts, ...objectsIn(document)].includes(result);
+      if (isOther && encode(result) !== edited) {
         throw invalid("change must alter the document in place, not return another one");
       }
       return calls.edit(target, edited, options, got);

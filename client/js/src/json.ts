@@ -107,6 +107,8 @@ export function encode(
   throw invalid(`JSON cannot hold the ${what} at /${path.join("/")}; convert it, or leave it out`);
 }
 
-/** True if `part` is the document itself, or one of its nested objects. */
-export const contains = (document: unknown, part: object): boolean =>
-  document === part || (isPlain(document) && Object.values(document).some((one) => contains(one, part)));
+/** Returns the objects in a JSON value at all levels, including the value itself. */
+export function objectsIn(value: unknown): object[] {
+  if (isPlain(value)) return [value, ...Object.values(value).flatMap(objectsIn)];
+  return Array.isArray(value) ? value.flatMap(objectsIn) : [];
+}

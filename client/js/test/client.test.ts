@@ -156,7 +156,12 @@ describe("healthy cluster", { timeout: 900_000 }, () => {
     await assert.rejects(db.patch("documents", "bad", {}, { context: undefined }), InvalidError);
     const copy = (document: object) => ({ ...document, a: 1 });
     await assert.rejects(db.edit("documents", "bad", copy), /in place/);
+    const both = (document: object) => copy(Object.assign(document, { b: 1 }));
+    await assert.rejects(db.edit("documents", "bad", both), /in place/);
     assert.equal(documentOf(await db.get("documents", "bad")), undefined);
+    await db.put("documents", "popped", { list: [{ a: 1 }] });
+    await db.edit<{ list: object[] }>("documents", "popped", (document) => document.list?.pop());
+    assert.deepEqual(documentOf(await db.get("documents", "popped")), { list: [] });
   });
 
   it("put stores a plain object as JSON", async () => {

@@ -131,7 +131,13 @@ def test_patch_rejects_non_json_values_with_their_path(db: Client, key: str) -> 
         db.patch_many("documents", [Entry(key)])
     with pytest.raises(InvalidArgument, match="in place"):
         db.edit("documents", key, lambda document: document | {"a": 1})
+    with pytest.raises(InvalidArgument, match="in place"):
+        db.edit("documents", key, lambda document: document.update(b=1) or document | {"a": 1})
     assert db.get("documents", key).document is None
+    db.put("documents", key, '{"list":[{"a":1}],"b":{}}')
+    db.edit("documents", key, lambda document: document["list"].pop())
+    db.edit("documents", key, lambda document: document.pop("b"))
+    assert db.get("documents", key).document == {"list": []}
     db.put("strong", key, "[]")
     with pytest.raises(InvalidArgument, match="JSON object"):
         db.edit("strong", key, dict.clear)

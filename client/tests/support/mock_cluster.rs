@@ -348,7 +348,9 @@ impl MockStore {
             Request::Put(put) => {
                 let count = values.get(&put.key).map_or(0, |(count, _)| *count);
                 let stale = put.context.as_ref().is_some_and(|c| *c != context(count));
-                let taken = put.condition == Condition::IfAbsent && count > 0;
+                let needs_absence = put.condition == Condition::IfAbsent
+                    || put.condition == Condition::IfUnchanged && put.context.is_none();
+                let taken = needs_absence && count > 0;
                 if stale || taken {
                     return error(ErrorCode::Conflict);
                 }

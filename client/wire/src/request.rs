@@ -188,6 +188,10 @@ pub enum Condition {
     /// was read. In a strong bucket, reject if anything has.
     #[serde(rename = "fields")]
     IfFieldsMatch,
+    /// For the put or delete of an update: like `IfMatch`, or without a context like `IfAbsent`. But if too
+    /// few replicas respond to check that outside a strong bucket, the write proceeds with only its context.
+    #[serde(rename = "unchanged")]
+    IfUnchanged,
 }
 
 /// What a write does to the value.

@@ -204,8 +204,8 @@ impl WriteOp {
         let coordinator = &mut self.coordinator;
         match next {
             NextWriteStep::Wait => {}
-            NextWriteStep::Read => {
-                coordinator.needs_read = true;
+            step @ (NextWriteStep::Read | NextWriteStep::Prepare) => {
+                coordinator.needs_read = matches!(step, NextWriteStep::Read);
                 match pre_read_if_needed(cx, coordinator) {
                     Ok(phase) => self.phase = phase,
                     Err(error) => return cx.finish_with_error(coordinator.origin, error),

@@ -40,6 +40,10 @@ pub const IF_EXISTS: FormatGate =
 pub const IF_FIELDS_MATCH: FormatGate =
     FormatGate::new(ClusterVersion::V5, "the condition that fields are unchanged");
 
+/// The condition `IfUnchanged` in a forwarded write.
+pub const IF_UNCHANGED: FormatGate =
+    FormatGate::new(ClusterVersion::V5, "the condition of an update");
+
 /// Partial contexts, and the field `own_context` in the response to a write.
 pub const PARTIAL_CONTEXTS: FormatGate = FormatGate::new(ClusterVersion::V5, "a partial context");
 

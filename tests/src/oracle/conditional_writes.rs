@@ -149,8 +149,8 @@ pub fn check_rejection(
                 && !exempt_if(read_oracle.lost_since(key, op.started), GUARANTEE, LOST_DURING_READ)
         }
         Condition::IfAbsent => history.dots[index_of(key)].is_empty(),
-        Condition::IfMatch if op.sloppy => false,
-        Condition::IfMatch => {
+        Condition::IfMatch | Condition::IfUnchanged if op.sloppy => false,
+        Condition::IfMatch | Condition::IfUnchanged => {
             let n = read_oracle.n();
             let read_quorum = (n - op.w + 1).max(n / 2 + 1);
             let seen = op.seen.as_ref().map(|seen| &seen.ops[..]);

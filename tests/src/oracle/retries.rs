@@ -60,6 +60,11 @@ impl MarkedRetries {
         }
     }
 
+    /// True if the write's client, or a node that forwards it, has sent it a second time.
+    fn has_arrived_as_retry(&self, index: OpIndex, key: u32) -> bool {
+        self.by_key.get(&key).is_some_and(|retried| retried.contains(&index))
+    }
+
     /// True if every record that has replaced the write must list it as a retry.
     pub(crate) fn must_be_remembered(&self, index: OpIndex, key: u32) -> bool {
         self.is_replaced_knowingly.get(&index) == Some(&true)
@@ -153,7 +158,10 @@ impl World {
             let began_ms = time_ms(op.map_or(self.now, |op| op.started));
             let recent_ms = time_ms(self.now) - window / 1_000_000..began_ms + AHEAD_MAX_MS;
             // Without a date, a second copy would get a later timestamp than the first.
-            let needs_date = write.resent && error.message.starts_with("too few replicas");
+            let is_resent = self.history.find(&write.op_id).is_some_and(|index| {
+                self.history.retries.has_arrived_as_retry(index, self.history.op(index).key)
+            });
+            let needs_date = is_resent && error.message.starts_with("too few replicas");
             // A node cannot tell a slow client clock from a retry that has outlasted its key's tombstone.
             let is_past_window = in_id_ms != 0 && in_id_ms + OP_ID_RETENTION_MS < time_ms(self.now);
             let is_old =

@@ -112,10 +112,11 @@ def _field_texts(text: str) -> Iterator[tuple[str, str]]:
         yield name, text[start:end]
 
 
-def contains(document: object, part: object) -> bool:
-    """True if `part` is the document itself, or one of its nested objects."""
-    fields = document.values() if isinstance(document, Mapping) else ()
-    return document is part or any(contains(it, part) for it in fields)
+def objects_in(value: object) -> list[object]:
+    """Returns the objects in a JSON value at all levels, including the value itself."""
+    if isinstance(value, Mapping):
+        return [value, *objects_in(list(value.values()))]
+    return [found for it in value for found in objects_in(it)] if isinstance(value, list | tuple) else []
 
 
 def _child_pointer(pointer: str, name: object) -> str:

@@ -10,8 +10,8 @@ from typing import Any, Literal, TypedDict, Unpack
 from ._arguments import Data, Omitted, Ttl, duration, invalid, is_header, to_body
 from ._call import Request, call
 from ._cluster import Cluster
-from ._errors import Conflict, InvalidArgument, QuorateError, Unavailable, UnknownOutcome, not_applied
-from ._json import contains, decode_verbatim, encode
+from ._errors import Conflict, InvalidArgument, QuorateError, Unavailable, not_applied
+from ._json import decode_verbatim, encode, objects_in
 from ._results import Got, Json, Written, parse_got, parse_written, source_text
 from ._steps import Pause, Steps, Timer, backoff
 
@@ -250,26 +250,7 @@ def update(
     """
 
     def write(got: Got, value: Data) -> Steps[Written]:
-        def put(**condition: Any) -> Request:
-            return _rewrite(got, bucket, key, value, ttl, content_type, **condition, **options)
-
-        # With w=1 the condition needs every replica, so leave time for a write without it.
-        needs_all = options.get("w") == 1
-        checked = put(if_match=got)
-        try:
-            return (yield from send(cluster, checked, timer.half() if needs_all else timer))
-        except (Unavailable, UnknownOutcome) as error:
-            if (
-                not (error.code == "unavailable" or (needs_all and checked.maybe_applied))
-                or got.version is not None
-                or timer.remaining() < timer.timeout / 10
-            ):
-                raise
-        # Too few replicas can check the condition. Without it, a concurrent value becomes a sibling.
-        unchecked = put(context=got.context)
-        if checked.maybe_applied:
-            unchecked.op_id, unchecked.maybe_applied = checked.op_id, True
-        return (yield from send(cluster, unchecked, timer))
+        return send(cluster, _rewrite(got, bucket, key, value, ttl, content_type, **options), timer)
 
     timer = cluster.timer(options.pop("timeout", None))
     read = read_before(write_request("PUT", bucket, key, **options), r)
@@ -301,16 +282,20 @@ def edit(
     def write(got: Got) -> Steps[Written]:
         stored = got.values[0].decode() if got.document else "{}"
         document = decode_verbatim(stored)
+        parts = objects_in(document)
         result = change(document)
         edited = encode(document, stored)
-        is_other = isinstance(result, Mapping) and not contains(document, result)
-        if inspect.isawaitable(result) or (is_other and edited == encode(decode_verbatim(stored), stored)):
-            raise invalid("`change` must alter the document in place, and not be async")
+        # A lambda may return a part by accident, as from `pop`. Anything else is meant as the new document.
+        is_other = isinstance(result, Mapping) and result != document
+        if inspect.isawaitable(result) or (
+            is_other and not any(result is part for part in parts + objects_in(document))
+        ):
+            raise invalid("`change` must alter the document in place, not return another, and not be async")
         if not got and not document:
             # Unlike a put, a patch that only removes a field creates no document.
             request = patch_request(bucket, key, {"": None}, context=got.context, **options)
         elif got.version is not None:
-            request = _rewrite(got, bucket, key, edited, ttl, None if got else _JSON, if_match=got, **options)
+            request = _rewrite(got, bucket, key, edited, ttl, None if got else _JSON, **options)
         else:
             request = write_request(
                 "PUT", bucket, key, edited, context=got.context, ttl=ttl, content_type=_JSON, **options
@@ -529,10 +514,11 @@ def _read(cluster: Cluster, request: Request, timer: Timer) -> Steps[Got]:
 def _rewrite(
     got: Got, bucket: str, key: Data, value: Data, ttl: Ttl | None, content_type: str | None, **options: Any
 ) -> Request:
-    """Builds a put that by default keeps the latest expiry and the newest content type of `got`."""
+    """Builds the put of an update. By default, it keeps the latest expiry and the newest content type."""
     if got and content_type is None:
         content_type = got.siblings[-1].content_type
-    put = write_request("PUT", bucket, key, value, ttl=ttl, content_type=content_type, **options)
+    put = write_request("PUT", bucket, key, value, ttl=ttl, content_type=content_type, if_match=got, **options)
+    put.headers["X-Quorate-Edit"] = "true"
     put.follows_read = True
     if got and ttl is None:
         put.headers["X-Quorate-Keep-Ttl"] = "true"

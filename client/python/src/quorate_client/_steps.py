@@ -90,12 +90,6 @@ class Timer:
     def reset(self, remaining: float) -> None:
         self._deadline = time.monotonic() + remaining
 
-    def half(self) -> "Timer":
-        """Returns a timer for the next request of this call, with half of the time that is left."""
-        half = Timer(self.remaining() / 2, is_strict=self.is_strict)
-        half.was_admitted = self.was_admitted
-        return half
-
     def wait(self, step: Step) -> Steps[Any]:
         pid = os.getpid()
         due = time.monotonic() + step.seconds

@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use quorate_wire::{ContentType, ErrorCode, Sites, WriteBasis};
+use quorate_wire::{Condition, ContentType, ErrorCode, Sites, WriteBasis};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -49,7 +49,8 @@ type Change<'a, T, E> = dyn FnMut(Option<T>) -> Result<Update<T>, E> + Send + 'a
 /// lost.
 ///
 /// An update keeps [the fields that its type does not know](crate::TypedBucket#unknown-fields), and the
-/// [conflicts](crate::Got::conflicts) of a document.
+/// [conflicts](crate::Got::conflicts) of a document. It writes only the fields that differ from what its
+/// function was shown, so a missing field that keeps its serde default stays missing.
 ///
 /// # Expiry
 ///
@@ -175,7 +176,9 @@ impl<'a, T: Send + 'static, E: From<Error>> UpdateBuilder<'a, T, E> {
                 return Ok(value);
             };
             drop(unseen);
-            let Err(error) = replace(write, &got, began, deadline).await else {
+            let mut write = write.context(&got.context).timeout(time_until(deadline));
+            write.request.condition = Condition::IfUnchanged;
+            let Err(error) = write.await else {
                 return Ok(value);
             };
             // Retry a conflict only if there is time for a whole read and write. A write that the
@@ -246,23 +249,6 @@ impl<'a, T: Send + 'static, E: From<Error>> UpdateBuilder<'a, T, E> {
 
 fn time_until(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now())
-}
-
-/// Replaces what a read that `began` earlier has returned. Fails with `Conflict` if the key has changed
-/// since.
-async fn replace(write: Put, got: &Got, began: Instant, deadline: Instant) -> Result<()> {
-    let left = || time_until(deadline);
-    let write = write.context(&got.context);
-    // With w = 1, checking `if_match` needs every replica, so reserve time for an unconditional write.
-    let divisor = if write.request.w == Some(1) { 2 } else { 1 };
-    let result = write.clone().if_match(&got.context).timeout(left() / divisor).await;
-    let is_unchecked = matches!(&result, Err(error) if error.code() == ErrorCode::Unavailable);
-    if is_unchecked && got.version.is_none() && left() > began.elapsed() {
-        // Too few replicas are reachable to check `if_match`. Outside strong buckets the context
-        // alone protects concurrent values, so write without the check.
-        return write.timeout(left()).await.map(drop);
-    }
-    result.map(drop)
 }
 
 impl<'a, T: Send + 'static, E: From<Error> + 'a> IntoFuture for UpdateBuilder<'a, T, E> {

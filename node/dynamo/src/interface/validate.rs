@@ -82,6 +82,8 @@ pub struct EventualWrite {
     pub(crate) content_type: Option<ContentType>,
     pub(crate) effect: WriteEffect,
     pub(crate) precondition: Precondition,
+    /// True if the precondition is dropped when too few replicas respond to check it.
+    pub(crate) is_precondition_optional: bool,
     /// True if the write depends on the key's state, or is a delete, on which such writes depend. They all go
     /// to the key's first reachable owner, which applies them one at a time.
     pub needs_one_coordinator: bool,
@@ -224,6 +226,8 @@ fn resolve_condition(
     // The sender of a forwarded write may already know a higher version.
     let version =
         if is_forwarded { ClusterVersion::NEWEST } else { cx.cluster.cluster_format_version() };
+    let whole_key =
+        if request.context.is_some() { Condition::IfMatch } else { Condition::IfAbsent };
     match request.condition {
         Condition::None
             if is_strong
@@ -240,10 +244,19 @@ fn resolve_condition(
         {
             return Err(invalid_argument_error("only a put can be an edit").not_applied());
         }
-        Condition::IfFieldsMatch if is_strong => {
-            request.condition =
-                if request.context.is_some() { Condition::IfMatch } else { Condition::IfAbsent };
+        Condition::IfUnchanged if request.update != UpdateKind::Set => {
+            return Err(
+                invalid_argument_error("only a put or a delete can be an update").not_applied()
+            );
         }
+        Condition::IfUnchanged
+            if !is_strong && format_gate::IF_UNCHANGED.is_enabled_at_version(version) =>
+        {
+            // If the condition is dropped, a caller that has found no document must not replace one.
+            request.blind = request.context.is_none() && request.value.is_some();
+        }
+        Condition::IfUnchanged => request.condition = whole_key,
+        Condition::IfFieldsMatch if is_strong => request.condition = whole_key,
         Condition::IfFieldsMatch if bucket.info.mode != Mode::Document => {
             let why = "does not support edits: an edit needs the mode document or strong";
             return Err(mode::invalid_for_bucket_error(&bucket.info, why));
@@ -283,7 +296,10 @@ fn wrong_bucket_generation_error(
     hidden.find(|id| {
         decode_context(cx, &RecordKey::new(key.token, *id, key.key.clone()), sealed).is_ok()
     })?;
-    let code = if matches!(request.condition, Condition::IfMatch | Condition::IfFieldsMatch) {
+    let code = if matches!(
+        request.condition,
+        Condition::IfMatch | Condition::IfFieldsMatch | Condition::IfUnchanged
+    ) {
         ErrorCode::Conflict
     } else {
         ErrorCode::BadContext
@@ -355,7 +371,8 @@ fn validate_eventual(
                 .with_advice("Read the key again"));
         }
         Condition::None | Condition::IfFieldsMatch => Precondition::None,
-        Condition::IfMatch => Precondition::Match,
+        Condition::IfUnchanged if request.context.is_none() => Precondition::Absent,
+        Condition::IfMatch | Condition::IfUnchanged => Precondition::Match,
         Condition::IfAbsent => Precondition::Absent,
         Condition::IfExists => Precondition::Exists,
     };
@@ -365,11 +382,12 @@ fn validate_eventual(
             || request.value.is_none()
             || request.update == UpdateKind::Renew
             || effect.depends_on_document(&parts.context),
-        // Leave the write's condition out of the hash, because `update` drops it during a failure.
+        // Leave the write's condition out of the hash, because it depends on the cluster version.
         request_hash: retry_detection_hash(request, Condition::None),
         value: request.value.clone(),
         content_type: request.content_type.clone(),
         precondition,
+        is_precondition_optional: request.condition == Condition::IfUnchanged,
         effect,
         timing,
         threshold: Threshold::for_write(info, request.w, request.pw),

@@ -55,6 +55,8 @@ pub(super) enum NextWriteStep {
     Wait,
     /// Start or repeat the preliminary read.
     Read,
+    /// Start again, with a preliminary read only if a new write would need one.
+    Prepare,
     Apply(PreReadResult),
     /// Let one of these nodes coordinate the write instead.
     Forward(Box<ClientWrite>, CoordinatorCandidates),

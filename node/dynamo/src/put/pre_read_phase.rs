@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_gossip::Instant;
-use quorate_model::versions::{VersionSet, mode::ReadBeforeWriteRule};
+use quorate_model::versions::{Precondition, VersionSet, mode::ReadBeforeWriteRule};
 use quorate_runtime::{
     context::Cx,
     effect::internal_message::{LocalWorkResult, ReadOutcome},
@@ -45,6 +45,9 @@ impl WritePreparation {
             PreReadRequirement::Skip => return Ok(None),
             PreReadRequirement::BestEffort(plan) => {
                 (plan, (left / 4).max(READ_TIMEOUT_MIN).min(left), false)
+            }
+            PreReadRequirement::Required(plan) if coordinator.write.is_precondition_optional => {
+                (plan, left / 2, true)
             }
             PreReadRequirement::Required(plan) => (plan, left, true),
         };
@@ -102,6 +105,13 @@ impl WritePreparation {
             ReadOutcome::Quorum(..) if valid_until < cx.now.mono => coordinator.restart_as_retry(),
             ReadOutcome::Quorum(found, gc_epoch) => {
                 NextWriteStep::Apply(PreReadResult(Some(found), gc_epoch))
+            }
+            ReadOutcome::Failed(error, _)
+                if write.is_precondition_optional && error.code == ErrorCode::Unavailable =>
+            {
+                coordinator.write.is_precondition_optional = false;
+                coordinator.write.precondition = Precondition::None;
+                NextWriteStep::Prepare
             }
             ReadOutcome::Failed(error, seen) => {
                 let is_optional =

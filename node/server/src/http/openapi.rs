@@ -147,7 +147,8 @@ fn add_key_operations(api: &mut ApiBuilder) {
             ).header_param(
                 "X-Quorate-Edit",
                 "`true` in the put of a document with a context: fails with 412 if a field that it changes \
-                 has changed since",
+                 has changed since. With `If-Match` or `If-None-Match`: skips the check if too few replicas \
+                 respond",
             );
         }
     }

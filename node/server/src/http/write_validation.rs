@@ -90,7 +90,7 @@ pub(super) struct Precondition<'a> {
     pub(super) if_match: Option<&'a str>,
     pub(super) if_absent: bool,
     pub(super) if_exists: bool,
-    /// True if the fields that a put changes must be as the context has seen them.
+    /// True for a read-modify-write: of the changed fields with a context, or of the key with a condition.
     pub(super) is_edit: bool,
     pub(super) if_version: Option<u64>,
 }
@@ -105,15 +105,17 @@ impl Precondition<'_> {
             Err(error) => Err(ErrorBody::new(ErrorCode::BadContext, error.to_string())),
         };
         let context = self.context.filter(|context| !context.is_empty());
+        let of_key = |strict| if self.is_update() { Condition::IfUnchanged } else { strict };
+        let is_edit = self.is_edit && !self.is_update();
         let conditions = [
-            (self.if_match.is_some(), Condition::IfMatch),
-            (self.if_absent, Condition::IfAbsent),
+            (self.if_match.is_some(), of_key(Condition::IfMatch)),
+            (self.if_absent, of_key(Condition::IfAbsent)),
             (self.if_exists, Condition::IfExists),
-            (self.is_edit, Condition::IfFieldsMatch),
+            (is_edit, Condition::IfFieldsMatch),
             (self.if_version.is_some(), Condition::None),
         ];
         let mut given = conditions.into_iter().filter_map(|(is_given, it)| is_given.then_some(it));
-        let (condition, allows_context) = (given.next(), self.if_exists || self.is_edit);
+        let (condition, allows_context) = (given.next(), self.if_exists || is_edit);
         if given.next().is_some() || context.is_some() && condition.is_some() && !allows_context {
             return Err(invalid_argument(
                 "give only one of context (X-Quorate-Context), if_match (If-Match), if_absent \
@@ -122,6 +124,10 @@ impl Precondition<'_> {
         }
         let context = context.or(self.if_match).map(decode).transpose()?;
         Ok((context, condition.unwrap_or_default()))
+    }
+
+    const fn is_update(&self) -> bool {
+        self.is_edit && (self.if_match.is_some() || self.if_absent)
     }
 
     /// True if the write says which values it expects, or replaces.
@@ -264,9 +270,12 @@ impl UnvalidatedWrite<'_> {
                 "resolve needs the context of the read that listed the conflicts",
             ));
         }
-        if self.precondition.is_edit && self.precondition.context.is_none() {
+        if self.precondition.is_edit
+            && self.precondition.context.is_none()
+            && !self.precondition.is_update()
+        {
             return Err(invalid_argument(
-                "X-Quorate-Edit needs X-Quorate-Context, which may be empty",
+                "X-Quorate-Edit needs If-Match, If-None-Match, or X-Quorate-Context, which may be empty",
             ));
         }
         if self.keeps_ttl && self.ttl.is_none() {

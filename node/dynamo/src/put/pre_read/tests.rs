@@ -46,6 +46,7 @@ fn plan(
             content_type: None,
             effect,
             precondition: Precondition::None,
+            is_precondition_optional: false,
             needs_one_coordinator: false,
             timing: WriteTimestamps::default(),
             threshold,

@@ -106,7 +106,7 @@ fn check_write_options(bucket: &BucketInfo, request: &WriteRequest) -> Result<()
                    if-absent can have its own";
         return Err(invalid_for_bucket_error(bucket, why));
     }
-    if request.condition == Condition::IfMatch {
+    if matches!(request.condition, Condition::IfMatch | Condition::IfUnchanged) {
         return Err(invalid_for_bucket_error(
             bucket,
             "has counters, which do not support if-match",
