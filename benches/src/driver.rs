@@ -158,6 +158,8 @@ pub(crate) struct Servers {
     pub(crate) addresses: Vec<String>,
     /// The password of Redis, or a bearer token of Quorate.
     pub(crate) password: Option<String>,
+    /// Whether the password may go to another machine, although the connection is not encrypted.
+    pub(crate) plaintext: bool,
     /// Process ids, if the store runs on this machine.
     pub(crate) pids: Vec<u32>,
 }
@@ -209,6 +211,7 @@ impl FromStr for TargetStore {
         let mut servers = Servers {
             addresses: addresses.split(',').map(str::to_owned).collect(),
             password: password.map(str::to_owned),
+            plaintext: false,
             pids: Vec::new(),
         };
         let has_port = |address: &String| address.contains(':') && !address.contains('@');
@@ -219,7 +222,7 @@ impl FromStr for TargetStore {
         for parameter in query.split_terminator('&') {
             let unknown = || {
                 format!(
-                    "invalid parameter {parameter:?}; expected pid=P,... or, for redis, \
+                    "invalid parameter {parameter:?}; expected pid=P,..., plaintext=true or, for redis, \
                      waitaof=REPLICAS"
                 )
             };
@@ -228,6 +231,7 @@ impl FromStr for TargetStore {
                     let pids: Result<_, _> = pids.split_terminator(',').map(str::parse).collect();
                     servers.pids = pids.map_err(|_| unknown())?;
                 }
+                Some(("plaintext", "true")) => servers.plaintext = true,
                 Some(("waitaof", replicas)) if scheme == "redis" => {
                     waitaof = Some(replicas.parse().map_err(|_| unknown())?);
                 }
@@ -270,6 +274,7 @@ mod tests {
         let servers = Servers {
             addresses: vec!["a:1".to_owned(), "b:2".to_owned()],
             password: None,
+            plaintext: false,
             pids: vec![7, 8],
         };
         let etcd = TargetStore::Etcd(servers.clone());

@@ -44,6 +44,7 @@ pub(crate) async fn run(options: &ConnectionsOptions) -> Result<bool, ErrorBody>
     let servers = Servers {
         addresses: vec![options.http.clone()],
         password: Some(read("http.token")?.trim().to_owned()),
+        plaintext: false,
         pids: vec![read("node1/node.pid")?.trim().parse().map_err(internal_error)?],
     };
     let mut node = Processes::from_pids(&servers.pids);

@@ -390,7 +390,8 @@ pub(crate) struct RunOptions {
     pub(crate) dir: Option<PathBuf>,
     /// Store to measure: quorate (the native protocol), `http://:TOKEN@HOST:PORT,...`,
     /// `redis://[:PASSWORD@]HOST:PORT,...` or `etcd://HOST:PORT,...`. With `redis://...?waitaof=1`, each
-    /// write waits for the disk of one replica.
+    /// write waits for the disk of one replica. A token or password for another machine needs
+    /// `?plaintext=true`, because it is sent unencrypted.
     #[arg(long, default_value = "quorate")]
     pub(crate) target: TargetStore,
     /// Another store to measure afterwards with the same load, and to compare; repeatable. Append

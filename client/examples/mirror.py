@@ -5,10 +5,12 @@
     QUORATE_TOKEN=$(cat quorate-dev/http.token) mirror.py packages packages.db 127.0.0.1:8400 127.0.0.1:8401
 
 A page and its cursor are stored in one transaction. The table `feed` says whether the copy is current.
+Other machines are reached over TLS: set SSL_CERT_FILE to the cluster's ca.pem.
 """
 import base64, http.client, itertools, json, os, sqlite3, sys, time, urllib.error, urllib.request
 
 bucket, path, *nodes = sys.argv[1:]
+direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # An http_proxy would see the token.
 db = sqlite3.connect(path)
 db.executescript("""
     pragma journal_mode = wal;
@@ -24,9 +26,10 @@ def field(change, name):
 
 def follow(node):
     (cursor,) = db.execute("select cursor from feed").fetchone()
-    url = f"http://{node}/feed/{bucket}?limit=1000&wait=5s&cursor={cursor}"
+    scheme = "http" if node.rpartition(":")[0] in ("127.0.0.1", "[::1]", "localhost") else "https"
+    url = f"{scheme}://{node}/feed/{bucket}?limit=1000&wait=5s&cursor={cursor}"
     request = urllib.request.Request(url, headers={"Authorization": "Bearer " + os.environ["QUORATE_TOKEN"]})
-    page = json.load(urllib.request.urlopen(request, timeout=15))
+    page = json.load(direct.open(request, timeout=15))
     with db:
         if not cursor:  # A snapshot begins.
             db.execute("update rows set is_old = true")
@@ -51,6 +54,6 @@ for node in itertools.cycle(nodes):
                 db.execute("update feed set cursor = '', is_current = false")
         elif error.code != 503:
             sys.exit(error.read().decode())
-    except (OSError, http.client.HTTPException):
-        pass  # The node is down. The cursor works on any other.
+    except (OSError, http.client.HTTPException) as error:
+        print(f"{node}: {error}", file=sys.stderr)  # The cursor works on any other node.
     time.sleep(0.2)

@@ -9,6 +9,9 @@ use serde::Deserialize;
 
 use crate::tls::{Certificates, Credentials, TlsError};
 
+/// The profile that `quorate dev` writes.
+const DEV_PROFILE: &str = "quorate-dev/client.toml";
+
 /// Addresses of some nodes, and the client's certificates.
 ///
 /// ```toml
@@ -85,6 +88,16 @@ pub enum ProfileError {
         /// The paths that were tried.
         tried: Vec<String>,
     },
+    /// The user has a profile, and a dev cluster is running in the current directory.
+    #[error(
+        "there are two client profiles, {DEV_PROFILE} of the running dev cluster and {}: set \
+         QUORATE_PROFILE to one of them, or run `quorate dev stop`",
+        own.display()
+    )]
+    Ambiguous {
+        /// The user's own profile.
+        own: PathBuf,
+    },
 }
 
 impl Profile {
@@ -118,18 +131,22 @@ impl Profile {
         Ok(profile.into())
     }
 
-    /// Loads the first profile found at `$QUORATE_PROFILE`, `./quorate-dev/client.toml`, or
-    /// `quorate/client.toml` in the user's configuration directory.
+    /// Loads the first profile found at `$QUORATE_PROFILE`, `quorate/client.toml` in the user's
+    /// configuration directory, or `./quorate-dev/client.toml`.
     ///
     /// # Errors
     ///
-    /// If there is no such file, and as [`load`](Self::load).
+    /// If there is no such file, and as [`load`](Self::load). Also if both of the last two exist while that
+    /// dev cluster is running, because either could be meant.
     pub fn find() -> Result<Self, ProfileError> {
         if let Some(path) = env::var_os("QUORATE_PROFILE").filter(|path| !path.is_empty()) {
             return Self::load(path);
         }
         let paths = search_paths();
         match paths.iter().find(|path| path.exists()) {
+            Some(own) if own != Path::new(DEV_PROFILE) && is_dev_cluster_running() => {
+                Err(ProfileError::Ambiguous { own: own.clone() })
+            }
             Some(path) => Self::load(path),
             None => Err(ProfileError::NotFound {
                 tried: paths.iter().map(|p| p.display().to_string()).collect(),
@@ -149,9 +166,16 @@ fn search_paths() -> Vec<PathBuf> {
         .filter(|path| !path.is_empty())
         .map(PathBuf::from)
         .or_else(|| env::home_dir().map(|home| home.join(".config")));
-    let mut paths = vec![PathBuf::from("quorate-dev/client.toml")];
-    paths.extend(config.map(|config| config.join("quorate/client.toml")));
-    paths
+    let own = config.map(|config| config.join("quorate/client.toml"));
+    own.into_iter().chain([DEV_PROFILE.into()]).collect()
+}
+
+fn is_dev_cluster_running() -> bool {
+    let entries = fs::read_dir("quorate-dev").into_iter().flatten().flatten();
+    let pids = entries.filter_map(|node| fs::read_to_string(node.path().join("node.pid")).ok());
+    let mut commands =
+        pids.filter_map(|pid| fs::read_to_string(format!("/proc/{}/cmdline", pid.trim())).ok());
+    commands.any(|command| command.contains("\0serve\0"))
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ mod process_lifecycle;
 mod queries;
 mod readme;
 mod redis;
+mod safe_defaults;
 mod tutorial;
 
 use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt as _, thread};
@@ -283,8 +284,8 @@ fn quorum_requests_fail_with_two_of_three_nodes_down() {
     assert!(matches!((make.exit, make.code()), (4, "unknown_outcome") | (5, "unavailable")));
     let one = ["--node", &dev.address(1), "--pin", "get", "default", "k", "--r", "1"];
     assert!(dev.ok(&one).values().contains(&"v"));
-    let saved = dev.output(&["export", "default", "--r", "1"]);
-    assert!(saved.status.success() && saved.stdout.starts_with(br#"{"key":"k","#));
+    let saved = dev.output(&["export", "default", "--timeout", "2s"]);
+    assert!(saved.status.code() == Some(1) && saved.stdout.starts_with(br#"{"key":"k","#));
     dev.node("start", 2);
     dev.node("start", 3);
     assert!(dev.ok(&["get", "default", "k"]).values().contains(&"v"));

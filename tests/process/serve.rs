@@ -66,11 +66,15 @@ async fn expect_read(client: &mut FrameClient, request: Request) -> GetReply {
     }
 }
 
-/// Retries a request while it fails with `unavailable`. A node that has just started does not count towards
-/// quorums until it has registered with its peers.
+/// Retries a request while it fails with `unavailable` or `overloaded`. A node that has just started does not
+/// count towards quorums until it has registered with its peers.
 async fn retry_while_unavailable(client: &mut FrameClient, request: &Request) -> Response {
     let ask = async || match client.call(request).await {
-        Response::Error(error) if error.code == ErrorCode::Unavailable => Err(error),
+        Response::Error(error)
+            if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Overloaded) =>
+        {
+            Err(error)
+        }
         other => Ok(other),
     };
     wait_until_async("a quorum responds", ask).await
@@ -391,4 +395,6 @@ fn exporting_traces_without_otlp_feature_fails_startup() {
     let message = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && message.contains("--features otlp"), "{output:?}");
     assert!(TcpStream::connect(dev.ports.http(1)).is_err());
+    let disabled = up.env("OTEL_SDK_DISABLED", "True").output().unwrap();
+    assert!(disabled.status.success(), "{disabled:?}");
 }

@@ -30,7 +30,7 @@ impl Http {
     /// Returns a client that connects at its first request.
     pub(crate) fn new(servers: &Servers, bucket: &str) -> Self {
         Self {
-            pool: TcpPool::new(&servers.addresses),
+            pool: TcpPool::new(servers),
             token: servers.password.clone().unwrap_or_default(),
             bucket: bucket.to_owned(),
             store: StoreIdentity::default(),

@@ -36,11 +36,8 @@ pub(crate) struct Redis {
 impl Redis {
     /// Creates the driver, and checks that every server responds.
     pub(crate) async fn connect(servers: &Servers, waitaof: Option<u8>) -> Result<Self, ErrorBody> {
-        let redis = Self {
-            pool: TcpPool::new(&servers.addresses),
-            password: servers.password.clone(),
-            waitaof,
-        };
+        let redis =
+            Self { pool: TcpPool::new(servers), password: servers.password.clone(), waitaof };
         for _ in &servers.addresses {
             let mut connection = redis.open().await?;
             let [_pong] = call(&mut connection, &encode_command(&[b"PING"])).await?;

@@ -6,6 +6,7 @@
 
 use std::{
     io,
+    net::IpAddr,
     sync::{
         Mutex, MutexGuard, PoisonError,
         atomic::{AtomicUsize, Ordering},
@@ -18,6 +19,8 @@ use tokio::{
     net::TcpStream,
 };
 
+use crate::driver::Servers;
+
 /// The minimum spare buffer capacity for each socket read.
 const READ_BYTES: usize = 4_096;
 
@@ -25,13 +28,31 @@ const READ_BYTES: usize = 4_096;
 #[derive(Debug)]
 pub(super) struct TcpPool {
     addresses: Vec<String>,
+    /// Whether the connections carry a secret that must stay on this machine.
+    is_local_only: bool,
     opened: AtomicUsize,
     idle: Mutex<Vec<TcpConnection>>,
 }
 
 impl TcpPool {
-    pub(super) fn new(addresses: &[String]) -> Self {
-        Self { addresses: addresses.to_vec(), opened: AtomicUsize::new(0), idle: Mutex::default() }
+    pub(super) fn new(servers: &Servers) -> Self {
+        Self {
+            addresses: servers.addresses.clone(),
+            is_local_only: servers.password.is_some() && !servers.plaintext,
+            opened: AtomicUsize::new(0),
+            idle: Mutex::default(),
+        }
+    }
+
+    fn check_peer(&self, peer: IpAddr) -> Result<(), ErrorBody> {
+        if self.is_local_only && !peer.to_canonical().is_loopback() {
+            let message = format!(
+                "the token or password would go to {peer} unencrypted, so nothing was sent. If you trust \
+                 the network, add ?plaintext=true to the store's URL"
+            );
+            return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
+        }
+        Ok(())
     }
 
     /// Gives access to the connections without an operation in progress.
@@ -48,6 +69,7 @@ impl TcpPool {
             ErrorBody::new(ErrorCode::Unavailable, message)
         };
         let stream = TcpStream::connect(address).await.map_err(connect_error)?;
+        self.check_peer(stream.peer_addr().map_err(connect_error)?.ip())?;
         stream.set_nodelay(true).map_err(connect_error)?;
         Ok(TcpConnection { address: address.clone(), stream, received: Vec::new() })
     }
@@ -86,5 +108,29 @@ impl TcpConnection {
             let message = format!("no response from {}: {error}", self.address);
             ErrorBody::new(ErrorCode::UnknownOutcome, message)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::driver::TargetStore;
+
+    #[test]
+    fn secret_goes_to_another_machine_only_on_request() {
+        for (url, peer, is_allowed) in [
+            ("http://:t@a:1", "::ffff:127.0.0.2", true),
+            ("http://:t@a:1", "192.0.2.1", false),
+            ("redis://:t@a:1", "192.0.2.1", false),
+            ("redis://a:1", "192.0.2.1", true),
+            ("http://:t@a:1?plaintext=true", "192.0.2.1", true),
+        ] {
+            let Ok(TargetStore::Http(servers) | TargetStore::Redis { servers, .. }) = url.parse()
+            else {
+                panic!("{url} is not a store");
+            };
+            let checked = TcpPool::new(&servers).check_peer(peer.parse().unwrap());
+            assert_eq!(checked.is_ok(), is_allowed, "{url} at {peer}");
+        }
     }
 }

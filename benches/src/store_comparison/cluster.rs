@@ -344,6 +344,7 @@ impl LocalCluster {
         Servers {
             addresses: (0..SERVERS).map(|index| self.address(group, index)).collect(),
             password,
+            plaintext: false,
             pids: self.servers.iter().map(|(pid, _)| *pid).collect(),
         }
     }

@@ -30,6 +30,8 @@ const NODE_LIST_TTL_MS = 60_000;
 const AVOID_FOR_MS = 10_000;
 const SLOW_FOR_MAX_MS = 30_000;
 const PROBES_MAX = 8;
+/** The loopback hosts, as `URL` spells them. DNS could point any other name elsewhere. */
+const LOOPBACK = /^(localhost|127(\.\d+){3}|\[::1\]|\[::ffff:7f\w\w:\w+\])$/;
 
 /** How far an attempt that makes progress may exceed its time. */
 export interface Extension {
@@ -68,12 +70,24 @@ export class Nodes implements WatchedNodes {
       throw invalid("the ca option needs Node.js and https:// addresses, and cannot be used with fetch");
     }
     this.#options = options;
+    const exposed = urls.find((url) => !this.#mayGetToken(url));
+    if (exposed) {
+      throw invalid(
+        `${exposed} would get the token unencrypted; nothing was sent. Use https:// with the same port, ` +
+          "or set plaintext: true if a service mesh or a tunnel protects the traffic",
+      );
+    }
     this.#site = options.site;
     this.#discovers = options.discover ?? urls.every((url) => new URL(url).origin === url);
     this.#nodes = (options.shuffle === false ? urls : shuffled(urls)).map((url) => new Node(url, true));
     this.#transport = usesFetch
       ? Promise.resolve(fetchTransport(options.fetch))
       : import("./sockets.js").then(({ socketTransport }) => socketTransport(ca, options.maxConnections));
+  }
+
+  #mayGetToken(url: string): boolean {
+    const { protocol, hostname } = new URL(url);
+    return protocol === "https:" || LOOPBACK.test(hostname) || this.#options.plaintext === true;
   }
 
   async close(): Promise<void> {
@@ -271,7 +285,7 @@ export class Nodes implements WatchedNodes {
       if (!URL.canParse(address)) continue;
       const url = new URL(address).origin;
       if (known.get(url)?.isSeed) this.#learnSite(site);
-      else if (this.#discovers && site === this.#site) listed.add(url);
+      else if (this.#discovers && site === this.#site && this.#mayGetToken(url)) listed.add(url);
     }
     const added = shuffled([...listed].filter((url) => !known.has(url))).map((url) => new Node(url, false));
     this.#nodes = [...this.#nodes.filter((one) => one.isSeed || listed.has(one.url)), ...added];

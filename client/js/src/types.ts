@@ -14,6 +14,11 @@ export interface ClientOptions {
   /** The certificate of the cluster's CA, as PEM. It replaces the system's trusted CAs. */
   ca?: Bytes;
   /**
+   * Whether `http://` may reach other machines than `localhost` and loopback addresses. It sends the token
+   * unencrypted, so set it only if a service mesh or a tunnel protects the traffic. Defaults to false.
+   */
+  plaintext?: boolean;
+  /**
    * The milliseconds that a call, or a page of a listing, may take, including retries and queueing. Each
    * attempt gets a share. The default is 10 seconds, not counting time in a queue that is advancing; waits
    * and feeds then survive a one-minute outage. Time in which the event loop is blocked never counts.

@@ -115,6 +115,7 @@ export const CLIENT: Rules<T.ClientOptions> = {
   site: optional(name),
   discover: optional(flag),
   shuffle: optional(flag),
+  plaintext: optional(flag),
 };
 const signal = optional(rule("an AbortSignal", (given) => given instanceof AbortSignal));
 export const CALL: Rules<T.CallOptions> = { timeout, signal };

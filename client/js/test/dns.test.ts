@@ -26,9 +26,10 @@ it("DNS failure affects only uncached names, and is named in the error", async (
   let nameServer = work;
   t.mock.method(dns, "lookup", (_host: string, _options: unknown, report: Report) => nameServer(report));
 
-  const db = new Client(url, { token: "token", timeout: 60_000 });
+  const options = { token: "token", plaintext: true };
+  const db = new Client(url, { ...options, timeout: 60_000 });
   for (nameServer of [work, fail, hang]) await assert.rejects(db.get("b", "k"), /arrived/);
   for (nameServer of [fail, hang]) {
-    await assert.rejects(new Client(url, { token: "token", timeout: 1000 }).get("b", "k"), /DNS/);
+    await assert.rejects(new Client(url, { ...options, timeout: 1000 }).get("b", "k"), /DNS/);
   }
 });

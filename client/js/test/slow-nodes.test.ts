@@ -20,7 +20,7 @@ class Site {
   readonly db: Client;
 
   constructor(seeds = 2) {
-    const urls = HOSTS.slice(0, seeds).map((host) => `http://${host}`);
+    const urls = HOSTS.slice(0, seeds).map((host) => `https://${host}`);
     this.db = new Client(urls, { token: "t", timeout: 900_000, shuffle: false, fetch: this.#fetch });
   }
 

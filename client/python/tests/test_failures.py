@@ -14,6 +14,7 @@ import pytest
 
 from harness import WAIT_MAX, DevCluster, Proxy, wait_until
 from quorate_client import (
+    AsyncClient,
     BadAnswer,
     BatchError,
     Client,
@@ -232,12 +233,23 @@ def test_tls_trusts_only_configured_ca(dev: DevCluster, key: str, tmp_path: Path
         {"nodes": "http://db:port"},
         {"token": "two\nlines"},
         {"ca": "missing.pem"},
-        {"nodes": "http://db:8400", "ca": __file__},
+        {"nodes": "http://localhost:8400", "ca": __file__},
     ],
 )
 def test_constructor_rejects_invalid_settings(wrong: dict[str, Any]) -> None:
     with pytest.raises(InvalidArgument):
         Client(**{"nodes": "https://db:8400", "token": "t", **wrong})
+
+
+@pytest.mark.parametrize("client_class", [Client, AsyncClient])
+def test_unencrypted_address_of_another_machine_needs_plaintext(client_class: Any) -> None:
+    local = [f"http://{host}:1" for host in ("LOCALHOST", "127.0.0.2", "[::1]", "[::ffff:127.0.0.1]")]
+    client_class([*local, "https://db"], token="t")
+    for host in "db", "192.0.2.1", "[2001:db8::1]", "127.0.0.1.example", "localhost.example":
+        nodes = [*local, f"http://{host}"]
+        with pytest.raises(InvalidArgument, match="plaintext=True"):
+            client_class(nodes, token="t")
+        client_class(nodes, token="t", plaintext=True)
 
 
 @pytest.mark.parametrize(

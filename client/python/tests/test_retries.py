@@ -26,12 +26,14 @@ class FakeCluster:
     seconds_per_byte: float = 0
     replies: list[Reply] = field(default_factory=list)
     attempts: list[float] = field(default_factory=list)
+    hosts: set[str] = field(default_factory=set)
 
     def wait(self, step: Step) -> None:
         self.now += step.seconds
 
     def exchange(self, address: Address, request: bytes, deadline: Deadline, _: float) -> Steps[Reply]:
-        if address.host != "given":
+        self.hosts.add(address.host)
+        if address.host not in ("given", "localhost"):
             yield Pause(deadline.remaining())
             raise with_code(UnknownOutcome("timed out"), "no_answer")
         if request.startswith(b"GET /v1/nodes"):
@@ -65,7 +67,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
 
 
 def test_retry_budget_limits_retries_without_failing_calls(cluster: FakeCluster) -> None:
-    db = Client("http://given", token="t")
+    db = Client("https://given", token="t")
     cluster.overloaded_until = 1000
     for _ in range(500):
         with pytest.raises(Unavailable, match="busy"):
@@ -78,7 +80,7 @@ def test_retry_budget_limits_retries_without_failing_calls(cluster: FakeCluster)
 def test_retry_honours_retry_after(cluster: FakeCluster) -> None:
     cluster.overloaded_until = 5
     cluster.retry_after = b"3"
-    Client("http://given", token="t").get("b", "k")
+    Client("https://given", token="t").get("b", "k")
     assert [int(at) for at in cluster.attempts] == [0, 3, 6]
 
 
@@ -91,7 +93,7 @@ def test_retry_honours_retry_after(cluster: FakeCluster) -> None:
     ],
 )
 def test_unknown_outcome_keeps_op_id_after_rejected_retry(cluster: FakeCluster, rejection: Reply) -> None:
-    db = Client("http://given", token="t")
+    db = Client("https://given", token="t")
     cluster.replies = [Reply(504, {}, b""), rejection] * 2
     with pytest.raises(UnknownOutcome) as single:
         db.increment("b", "k")
@@ -107,7 +109,7 @@ def test_unknown_outcome_keeps_op_id_after_rejected_retry(cluster: FakeCluster, 
 def test_batch_is_split_after_timeout(cluster: FakeCluster) -> None:
     cluster.seconds_per_key = 6
     keys = [str(number) for number in range(200)]
-    results = Client("http://given", token="t").get_many("b", keys)
+    results = Client("https://given", token="t").get_many("b", keys)
     assert [isinstance(got, Got) and got.key for got in results] == keys
 
 
@@ -115,7 +117,7 @@ def test_batch_is_split_after_timeout(cluster: FakeCluster) -> None:
 def test_batch_size_follows_the_link(cluster: FakeCluster, seconds_per_byte: float, requests: int) -> None:
     cluster.seconds_per_byte = seconds_per_byte
     values = {str(number): bytes(10_000) for number in range(64)}
-    results = Client("http://given", token="t", timeout=10).put_many("b", values)
+    results = Client("https://given", token="t", timeout=10).put_many("b", values)
     assert [type(result) for result in results] == [Written] * 64
     assert len(cluster.attempts) == requests
 
@@ -135,7 +137,7 @@ def test_batch_outlasts_its_share_only_if_its_response_will_be_complete(
 def test_only_limit_of_the_node_marks_it_as_failed(cluster: FakeCluster, limit: str, is_marked: int) -> None:
     error = {"code": "overloaded", "message": "no", "limit": limit}
     cluster.replies = [Reply(503, {}, json.dumps({"error": error}).encode())]
-    db = Client("http://given", token="t")
+    db = Client("https://given", token="t")
     db.get("b", "k")
     assert sum(node.failed_at >= 0 for node in db._cluster.nodes) == is_marked
 
@@ -146,16 +148,26 @@ def test_batch_splitting_stops_if_no_node_responds(
 ) -> None:
     cluster.seconds_per_key = 1000
     with pytest.raises(BatchError) as failed:
-        Client("http://given", token="t").get_many("b", ["k"] * 1000, timeout=timeout)
+        Client("https://given", token="t").get_many("b", ["k"] * 1000, timeout=timeout)
     assert [type(error) for error in failed.value.results] == [Unavailable] * 1000
     assert cluster.now < seconds_max
 
 
 def test_unreachable_discovered_nodes_do_not_fail_calls(cluster: FakeCluster) -> None:
-    db = Client("http://given", token="t")
+    db = Client("https://given", token="t")
     cluster.others = 50
     cluster.overloaded_until = 1
     assert db.get("b", "k").key == "k"
     recovered = cluster.now
     db.get("b", "k")
     assert cluster.now == recovered > 3
+
+
+@pytest.mark.parametrize(("plaintext", "hosts"), [(False, {"localhost"}), (True, {"localhost", "other0"})])
+def test_discovered_node_gets_unencrypted_token_only_on_request(
+    cluster: FakeCluster, plaintext: bool, hosts: set[str]
+) -> None:
+    cluster.others = 1
+    cluster.overloaded_until = 1
+    Client("http://localhost", token="t", plaintext=plaintext).get("b", "k")
+    assert cluster.hosts == hosts

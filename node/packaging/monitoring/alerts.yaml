@@ -83,6 +83,7 @@ groups:
             }}{{ if $i }}, {{ end }}{{ $member.Labels.node }}{{ end }}
           runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratemajoritylost
 
+      # The label `bucket` exists only if Prometheus scrapes with a token.
       - alert: QuorateOperationsUnavailable
         expr: |
           max by (job, cluster, namespace, cluster_name, cluster_id, bucket) (
@@ -92,7 +93,8 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: >-
-            Cluster {{ $labels.cluster_name }}: some operations in bucket {{ $labels.bucket }} lack a quorum.
+            Cluster {{ $labels.cluster_name }}: some operations{{ with $labels.bucket }} in bucket {{ . }}{{ end }}
+            lack a quorum.
           operations: >-
             {{ range $i, $failing := printf `max by (operation) (
               quorate_unavailable_keys_ratio{job=%q, cluster=%q, namespace=%q, bucket=%q}

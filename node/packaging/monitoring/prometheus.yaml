@@ -15,3 +15,5 @@ scrape_configs:
     # To scrape over TLS:
     # scheme: https
     # tls_config: { ca_file: ca.pem }
+    # To see each bucket, scrape over TLS with a token from `quorate tls token --role read`:
+    # authorization: { credentials_file: quorate.token }

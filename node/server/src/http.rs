@@ -98,7 +98,7 @@ fn router(web: Arc<HttpFrontend>, rendering: SharedRendering) -> Router {
     let open = Router::new()
         .route("/health/live", get(|| async { "live\n" }))
         .route("/health/quorum", get(health_quorum))
-        .route("/metrics", get(get_metrics).with_state((web.host.clone(), rendering)))
+        .route("/metrics", get(get_metrics).with_state((web.clone(), rendering)))
         .route("/openapi.json", get(openapi::serve_document))
         .route_layer(middleware::map_request(reject_unused_input::reject_params))
         .route("/health/ready", get(health_ready))

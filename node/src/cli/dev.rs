@@ -4,6 +4,7 @@
 //! waits until each is ready. In an existing directory the cluster keeps its data, and running
 //! nodes are not restarted. If the start fails, all new processes and files are removed.
 
+mod cluster_files;
 mod directory;
 mod free_ports;
 mod network_partition;
@@ -17,9 +18,11 @@ use std::{
 
 use clap::CommandFactory as _;
 use nix::libc::{SIGHUP, SIGINT, SIGTERM};
+use quorate_client::Profile;
 use serde_json::json;
 
 use self::{
+    cluster_files::{PROFILE_FILE, site_profile_file_name},
     directory::{DevDirectory, DevDirectoryLock},
     network_partition::DevNetwork,
     node::{DevNode, group_by_site},
@@ -151,7 +154,7 @@ impl DevArgs {
         if let Err(failure) = started.await {
             // Ignore cleanup errors, and report the original failure.
             let _ = node.terminate("KILL");
-            let _ = directory.undo_add_node(&node);
+            let _ = directory.undo_add_node();
             return Err(failure);
         }
         let name = &node.name;
@@ -235,8 +238,10 @@ impl DevArgs {
             (is_new && self.free_ports).then(|| free_ports::assign_free_ports(&mut topology));
         let _reservation = reservation.transpose()?;
         if exists && self.fresh {
+            let directory = DevDirectory::open(&self.dir)?;
+            directory.check_replaceable_by(&topology)?;
             stop_all_nodes(&self.dir)?;
-            DevDirectory::open(&self.dir)?.remove()?;
+            directory.remove()?;
         }
         if is_new {
             rollback.created_dir = Some(DevDirectory::create(&self.dir, &topology)?);
@@ -289,8 +294,7 @@ impl DevArgs {
                 });
                 if sites.len() > 1 {
                     json["site"] = json!(node.site);
-                    json["profile"] =
-                        json!(dir.join(DevDirectory::site_profile_file_name(&node.site)));
+                    json["profile"] = json!(dir.join(site_profile_file_name(&node.site)));
                 }
                 json
             });
@@ -303,10 +307,9 @@ impl DevArgs {
         let program = program_path();
         let at = self.dir_flag_text();
         let shown = quote_shell_argument(dir.as_os_str().as_encoded_bytes());
-        let profile = match at.as_str() {
-            "" => String::new(),
-            _ => format!(" --profile {shown}/client.toml"),
-        };
+        let is_default = Profile::find().ok() == Profile::load(dir.join(PROFILE_FILE)).ok();
+        let profile =
+            if is_default { String::new() } else { format!(" --profile {shown}/client.toml") };
         let rows = nodes.iter().map(|node| {
             let quic = node.quic.to_string();
             let http = format!("http://{}/", node.http);
@@ -314,7 +317,7 @@ impl DevArgs {
         });
         let of_sites = sites.iter().filter(|_| sites.len() > 1).map(|(site, own)| {
             let names: Vec<&str> = own.iter().map(|node| node.name.as_str()).collect();
-            let file = DevDirectory::site_profile_file_name(site);
+            let file = site_profile_file_name(site);
             format!("  site {site}: {}   --profile {shown}/{file}", names.join(" "))
         });
         let rows = rows.chain(of_sites).collect::<Vec<_>>().join("\n");

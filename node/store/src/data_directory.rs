@@ -27,6 +27,7 @@ use std::{
 
 use quorate_model::storage::{Write as StoreWrite, cluster_state::data_dir_version_in_write};
 use quorate_ring::UpgradeNotFinalized;
+use rustix::fs::Mode;
 
 use crate::{
     engine::CommitError,
@@ -47,23 +48,12 @@ const FORMAT_FILE_TEXT_PREFIX: &str = "quorate store ";
 pub(super) const COMMIT_MARKER_FILE: &str = "mark";
 pub(super) const METADATA_BACKUP_FILE: &str = "engine.meta";
 const REPAIR_STAGING_DIR: &str = "engine.repaired";
-/// The name prefixes of the files that belong in a data directory.
-const DATA_DIR_FILE_PREFIXES: &[&str] = &[
-    ".gitignore",
-    ".tmp",
-    "FORMAT",
-    "drafts",
-    "engine",
-    "lock",
-    "lost+found",
-    "mark",
-    "net.",
-    "founding.",
-    "second-cluster.",
-    "refused-clone",
-    "shard-",
-    "wrong-members",
-];
+/// The files that a node creates in its data directory, and the name prefixes of further ones.
+const OWN_FILES: &[&str] =
+    &["FORMAT", "drafts", "engine", "lock", "mark", "refused-clone", "wrong-members"];
+const OWN_FILE_PREFIXES: &[&str] = &[".tmp", "engine.", "founding.", "net.", "second-cluster."];
+/// Files that are no sign that another program uses the directory.
+const NEUTRAL_FILES: &[&str] = &[".gitignore", "lost+found"];
 
 /// Why a data directory cannot be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
@@ -425,22 +415,49 @@ fn read_format_file(dir: &Path) -> Result<Option<(u32, EngineKind)>, OpenError> 
     }
 }
 
-/// Removes the group's and others' permissions from a data directory. Fails if the directory also holds
-/// unrelated files, as `/var/lib` would, because other users need access to those.
-fn restrict_permissions(path: &Path) -> io::Result<()> {
-    let mode = fs::metadata(path)?.permissions().mode();
-    let private = mode & !0o077;
-    if mode == private {
-        return Ok(());
-    }
-    for entry in fs::read_dir(path)? {
-        let name = entry?.file_name();
-        let name = name.to_string_lossy();
-        if !DATA_DIR_FILE_PREFIXES.iter().any(|own| name.starts_with(own)) {
-            return Err(io::Error::other(format!("it has other files, such as {name:?}")));
+fn is_own_file(name: &str) -> bool {
+    OWN_FILES.contains(&name)
+        || OWN_FILE_PREFIXES.iter().any(|own| name.starts_with(own))
+        || name.strip_prefix("shard-").is_some_and(|number| number.parse::<u8>().is_ok())
+}
+
+/// Returns the files and folders at the top of a data directory that its node has created.
+pub fn own_files_in_data_directory(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if is_own_file(&entry.file_name().to_string_lossy()) {
+            paths.push(entry.path());
         }
     }
-    fs::set_permissions(path, Permissions::from_mode(private))
+    Ok(paths)
+}
+
+/// Keeps other users out of every file and folder that this process creates from now on.
+pub fn make_new_files_private() {
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
+}
+
+/// Keeps other users out of the node's existing files. The directory itself stays open if it also holds
+/// unrelated files, as `/var/lib` would, because other users may need those.
+fn restrict_permissions(dir: &Path) -> io::Result<()> {
+    let mut paths = own_files_in_data_directory(dir)?;
+    let neutral = NEUTRAL_FILES.iter().filter(|name| dir.join(name).exists()).count();
+    if fs::read_dir(dir)?.count() == paths.len() + neutral {
+        paths.push(dir.to_owned());
+    }
+    let restrict = |path: &PathBuf| {
+        let mode = fs::metadata(path)?.permissions().mode();
+        let private = mode & !0o077;
+        if mode == private {
+            Ok(())
+        } else {
+            fs::set_permissions(path, Permissions::from_mode(private))
+        }
+    };
+    // One failure must not leave the remaining files open.
+    let results: Vec<_> = paths.iter().map(restrict).collect();
+    results.into_iter().collect()
 }
 
 #[cfg(test)]
@@ -545,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_gets_mode_700_unless_it_has_foreign_files() {
+    fn own_files_become_private_and_foreign_ones_stay_accessible() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
         let mode_when_open = || {
@@ -557,8 +574,16 @@ mod tests {
         share();
         assert_eq!(mode_when_open(), 0o700);
         share();
-        fs::create_dir(path.join("postgresql")).unwrap();
+        let folders =
+            ["engine", "engine.refused-1", "shard-1", "marketing"].map(|name| path.join(name));
+        for folder in &folders {
+            fs::create_dir(folder).unwrap();
+            fs::set_permissions(folder, Permissions::from_mode(0o755)).unwrap();
+        }
         assert_eq!(mode_when_open(), 0o755);
+        let modes =
+            folders.map(|folder| fs::metadata(folder).unwrap().permissions().mode() & 0o777);
+        assert_eq!(modes, [0o700, 0o700, 0o700, 0o755]);
     }
 
     #[test]

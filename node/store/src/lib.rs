@@ -50,7 +50,9 @@ pub mod salvage;
 
 pub use self::{
     commit_loop::run,
-    data_directory::{NEWEST_FORMAT, OpenError, free_bytes},
+    data_directory::{
+        NEWEST_FORMAT, OpenError, free_bytes, make_new_files_private, own_files_in_data_directory,
+    },
     disk::{DiskEngine, DiskReader, Statistics},
     engine::{
         CommitError, Engine, EngineQuarantineReport, JournalTrimReport, LostWritesReport,

@@ -41,10 +41,12 @@ class _BaseClient:
         discover: bool = True,
         max_connections: int = 32,
         shuffle: bool = True,
+        plaintext: bool = False,
     ) -> None:
         """Takes the addresses of some nodes, such as `https://db1:8400`. It connects at the first call.
 
-        `ca` is the certificate file of the CA to trust instead of the system's CAs.
+        `ca` is the certificate file of the CA to trust instead of the system's CAs. An `http://` address
+        must be `localhost` or a loopback address, unless `plaintext` allows sending the token unencrypted.
 
         `timeout` limits a call in seconds, including queueing and retries. The default is 10 seconds, not
         counting time in a queue that is advancing. Each process or event loop runs up to `max_connections`
@@ -61,6 +63,11 @@ class _BaseClient:
         addresses = [Address.parse(str(node)) for node in ([nodes] if isinstance(nodes, str) else nodes)]
         if not addresses:
             raise InvalidArgument("give the address of at least one node, such as http://127.0.0.1:8400")
+        if not plaintext and (exposed := next(filter(Address.exposes_token, addresses), None)):
+            raise InvalidArgument(
+                f"{exposed} would get the token unencrypted; nothing was sent. Use https:// with the same "
+                "port, or pass plaintext=True if a service mesh or a tunnel protects the traffic"
+            )
         if shuffle:
             random.SystemRandom().shuffle(addresses)
         token = token.strip()
@@ -68,7 +75,7 @@ class _BaseClient:
             raise InvalidArgument("invalid token; create one with `quorate tls token`")
         discover = discover and not any(address.path for address in addresses)
         config = Config(
-            addresses, token, _tls_context(addresses, ca), timeout, site, discover, max_connections
+            addresses, token, _tls_context(addresses, ca), timeout, site, discover, max_connections, plaintext
         )
         self._cluster = Cluster(config, self._running_loop)
 

@@ -91,6 +91,7 @@ class Config:
     site: str | None
     discover: bool
     max_connections: int
+    plaintext: bool
 
 
 @dataclass(slots=True)
@@ -172,7 +173,11 @@ class Cluster:
                 self._learn_site(node, site)
         if self._config.discover:
             known = {node.address: node for node in self.nodes}
-            in_site = [address for address, site in sites.items() if site == self.site]
+            in_site = [
+                address
+                for address, site in sites.items()
+                if site == self.site and (self._config.plaintext or not address.exposes_token())
+            ]
             # Processes order the nodes differently, so they do not all fail over to the same one.
             in_site.sort(key=lambda address: hash((address, os.getpid())))
             discovered = [

@@ -4,6 +4,7 @@ A connection belongs to no thread or event loop. TLS runs in memory, so closing 
 a forked process can close its copy without harm to the parent.
 """
 
+import ipaddress
 import math
 import os
 import socket
@@ -44,6 +45,16 @@ class Address(NamedTuple):
                 authority = url.netloc.lower().replace(url.hostname, host, 1)
                 return cls(url.scheme, host, port, authority, quote(url.path.rstrip("/"), safe="/%"))
         raise InvalidArgument(f"{text!r} is not a node address such as http://127.0.0.1:8400")
+
+    def exposes_token(self) -> bool:
+        """True if requests may leave this machine unencrypted. DNS could point any other name elsewhere."""
+        if self.scheme == "https" or self.host == "localhost":
+            return False
+        try:
+            ip = ipaddress.ip_address(self.host)
+        except ValueError:
+            return True
+        return not (getattr(ip, "ipv4_mapped", None) or ip).is_loopback
 
     def __str__(self) -> str:
         return f"{self.scheme}://{self.authority}{self.path}"

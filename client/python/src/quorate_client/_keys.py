@@ -517,7 +517,9 @@ def _rewrite(
     """Builds the put of an update. By default, it keeps the latest expiry and the newest content type."""
     if got and content_type is None:
         content_type = got.siblings[-1].content_type
-    put = write_request("PUT", bucket, key, value, ttl=ttl, content_type=content_type, if_match=got, **options)
+    put = write_request(
+        "PUT", bucket, key, value, ttl=ttl, content_type=content_type, if_match=got, **options
+    )
     put.headers["X-Quorate-Edit"] = "true"
     put.follows_read = True
     if got and ttl is None:

@@ -92,8 +92,9 @@ impl StopHandle {
 }
 
 /// Runs a node as this process. Logs to standard error (debug lines too if `verbose`), stops at
-/// SIGTERM or SIGINT, and aborts at a panic.
+/// SIGTERM or SIGINT, and aborts at a panic. Sets the umask, which also covers the engines' files.
 pub fn serve_standalone(config: &NodeConfig, verbose: bool) -> Result<ExitReason, ServeError> {
+    quorate_store::make_new_files_private();
     logging::init(if verbose { VERBOSE_LOG_FILTER } else { LOG_FILTER });
     traces::check_otlp_compiled_in()?;
     config.validate()?;

@@ -1,17 +1,24 @@
-//! `/metrics`, which anybody may request, although rendering it takes milliseconds.
+//! `/metrics`, which anybody may request, although rendering it takes milliseconds. Only those who may read
+//! all buckets see their names.
 //!
 //! Requests that wait at the same time share one rendering. It begins after they have arrived, so the values
 //! are never stale. It runs outside the threads that serve requests, and is followed by a pause.
 
 use std::{sync::Arc, time::Duration};
 
-use axum::{extract::State, http::header, response::IntoResponse};
-use bytes::Bytes;
+use axum::{
+    Extension,
+    extract::State,
+    http::{HeaderMap, header},
+    response::IntoResponse,
+};
+use quorate_runtime::cluster::authorization::AccessRight;
 use tokio::{sync::Mutex, task::spawn_blocking, time::Instant};
 
-use super::error::HttpError;
+use super::{error::HttpError, shared_state::HttpFrontend};
 use crate::{
-    host::Host,
+    access::plaintext_policy::TransportSecurity,
+    observe::metrics::text_format::MetricsTexts,
     os::{pacer::Pacer, process_stats::thread_cpu_time},
 };
 
@@ -31,19 +38,25 @@ pub(super) struct SharedRendering(Arc<Mutex<LastRendering>>);
 
 struct LastRendering {
     began: Option<Instant>,
-    text: Bytes,
+    text: MetricsTexts,
     pacer: Pacer,
 }
 
 impl SharedRendering {
     pub(super) fn new() -> Self {
-        let last =
-            LastRendering { began: None, text: Bytes::new(), pacer: Pacer::new(PAUSE_BURST) };
+        let last = LastRendering {
+            began: None,
+            text: MetricsTexts::default(),
+            pacer: Pacer::new(PAUSE_BURST),
+        };
         Self(Arc::new(Mutex::new(last)))
     }
 
     /// Returns the result of a call of `render` that began after this call. `None` if the node stops.
-    async fn fresh_text(&self, render: impl FnOnce() -> String + Send + 'static) -> Option<Bytes> {
+    async fn fresh_text(
+        &self,
+        render: impl FnOnce() -> String + Send + 'static,
+    ) -> Option<MetricsTexts> {
         let arrived = Instant::now();
         let mut last = self.0.clone().lock_owned().await;
         if last.began > Some(arrived) {
@@ -53,7 +66,7 @@ impl SharedRendering {
         // The thread owns the lock, so a client that disconnects cannot start a second rendering.
         let rendering = spawn_blocking(move || {
             let (began, cpu_before) = (Instant::now(), thread_cpu_time());
-            last.text = render().into_bytes().into_boxed_slice().into();
+            last.text = MetricsTexts::split(&render());
             last.began = Some(began);
             let pause = thread_cpu_time().saturating_sub(cpu_before) * PAUSE_PER_CPU_TIME;
             last.pacer.add_delay(began, pause.clamp(PAUSE_MIN, PAUSE_MAX));
@@ -63,11 +76,21 @@ impl SharedRendering {
     }
 }
 
+/// A token that is not accepted gets the public text and no error, so that alerts outlive a scraper's token.
 pub(super) async fn get_metrics(
-    State((host, rendering)): State<(Arc<Host>, SharedRendering)>,
+    State((web, rendering)): State<(Arc<HttpFrontend>, SharedRendering)>,
+    Extension(transport): Extension<TransportSecurity>,
+    headers: HeaderMap,
 ) -> Result<impl IntoResponse, HttpError> {
-    let text = rendering.fresh_text(move || host.metrics_text()).await;
-    Ok(([(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], text.ok_or_else(HttpError::node_stopping)?))
+    let host = web.host.clone();
+    let texts = rendering.fresh_text(move || host.metrics_text()).await;
+    let texts = texts.ok_or_else(HttpError::node_stopping)?;
+    let may_read_all = transport != TransportSecurity::UntrustedPlaintext
+        && web.authenticate(&headers).is_ok_and(|user| {
+            web.require_permission(&user.principal, AccessRight::READ_ALL).is_ok()
+        });
+    let text = if may_read_all { texts.by_bucket } else { texts.public };
+    Ok(([(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], text))
 }
 
 #[cfg(test)]
@@ -87,7 +110,8 @@ mod tests {
         let lock = shared.0.lock().await;
         let scrapes = join_all((0..20).map(|_| shared.fresh_text(render)));
         let (texts, ()) = tokio::join!(biased; scrapes, async { drop(lock) });
-        assert_eq!(texts, vec![Some(Bytes::from("0")); 20]);
-        assert_eq!(shared.fresh_text(render).await.unwrap(), "1");
+        let texts: Vec<_> = texts.into_iter().map(|text| text.unwrap().public).collect();
+        assert_eq!(texts, ["0"; 20]);
+        assert_eq!(shared.fresh_text(render).await.unwrap().public, "1");
     }
 }

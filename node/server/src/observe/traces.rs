@@ -31,8 +31,11 @@ pub(crate) fn current_parent_span() -> Option<TraceParent> {
     PARENT.try_with(|parent| *parent).ok()
 }
 
-/// Returns the name of the environment variable that names a collector, if one is set.
+/// Returns the name of the environment variable that names a collector, if one is set and tracing is enabled.
 fn collector_env_var() -> Option<&'static str> {
+    if env::var_os("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+        return None;
+    }
     ["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"]
         .into_iter()
         .find(|name| env::var_os(name).is_some_and(|value| !value.is_empty()))

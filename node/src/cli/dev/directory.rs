@@ -1,13 +1,14 @@
 //! Creates and extends the directory of a dev cluster: certificates, configurations and the client profile.
 //!
-//! `client.toml` is written last, so its presence means that the directory is complete. A marker file exists
-//! while the directory is being filled; if the next start finds the marker, it clears the directory and
-//! starts over. A directory with any other content is rejected.
+//! `client.toml` is written last, so its presence means that the directory is complete. A marker file lists
+//! the cluster's files while they are being written or removed; if the next start finds the marker, it
+//! removes them and starts over. A directory with other content is rejected, unless it held a dev cluster.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, File, TryLockError},
+    fs::{self, DirBuilder, File, TryLockError},
     io,
+    os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -20,6 +21,7 @@ use quorate_server::{
 use quorate_wire::ErrorCode;
 
 use super::{
+    cluster_files::{ClusterFiles, PROFILE_FILE, TOKEN_FILE, site_profile_file_name},
     network_partition,
     node::{DevNode, group_by_site, quic_ports_per_node},
 };
@@ -33,10 +35,8 @@ use crate::cli::{
     },
 };
 
-const PROFILE_FILE: &str = "client.toml";
 const INCOMPLETE_MARKER_FILE: &str = ".incomplete";
 const LOCK_FILE: &str = ".lock";
-const TOKEN_FILE: &str = "http.token";
 /// The maximum number of nodes in a new dev cluster.
 const NODES_MAX: u16 = 100;
 /// By default, a node's Redis port is this much lower than its QUIC port.
@@ -84,7 +84,25 @@ fn cors_origins_toml_line(origins: &[String]) -> String {
     format!("http_origins = {}\n", toml::Value::from(origins.to_vec()))
 }
 
+/// Returns the files of a cluster that has these nodes and, if `added_site` is given, one more.
+fn files_of(nodes: &[DevNode], added_site: Option<&str>) -> ClusterFiles {
+    let sites = nodes.iter().map(|node| node.site.as_str());
+    ClusterFiles::new(sites.chain(added_site), nodes[0].delay.is_some())
+}
+
 impl DevTopology {
+    /// Checks that a cluster can have these options, and returns its files.
+    fn planned_files(&self) -> Result<ClusterFiles, Failure> {
+        if self.node_count() > NODES_MAX {
+            return Err(Failure::usage(format!(
+                "a dev cluster can be created with at most {NODES_MAX} nodes"
+            )));
+        }
+        self.ports_of_node(self.node_count())?;
+        let sites = (1..=self.node_count()).map(|number| self.site_of_node(number));
+        Ok(ClusterFiles::new(sites, self.delay.is_some()))
+    }
+
     /// Checks that the options agree with an existing dev cluster, whose nodes, ports and zones are fixed.
     pub(super) fn check_matches_existing(&self, nodes: &[DevNode]) -> Result<(), Failure> {
         let zones = nodes.iter().map(|node| &node.zone);
@@ -205,7 +223,8 @@ impl DevDirectoryLock {
     pub(super) fn acquire(dir: &Path) -> Result<Self, Failure> {
         let problem = |error: io::Error| Failure::usage(format!("{}: {error}", dir.display()));
         fs::create_dir_all(dir).map_err(problem)?;
-        let file = File::create(dir.join(LOCK_FILE)).map_err(problem)?;
+        let file = File::options().create(true).append(true).open(dir.join(LOCK_FILE));
+        let file = file.map_err(problem)?;
         match file.try_lock() {
             Ok(()) => Ok(Self { _file: file }),
             Err(TryLockError::WouldBlock) => {
@@ -248,19 +267,42 @@ impl DevDirectory {
         Ok(fs::read_to_string(path)?.trim().to_owned())
     }
 
-    /// Removes the cluster with all its data. The empty directory remains.
+    /// Fails if `--fresh` could not create a cluster with this topology in place of this one.
+    pub(super) fn check_replaceable_by(&self, topology: &DevTopology) -> Result<(), Failure> {
+        let nodes = DevNode::read_all_nodes(&self.dir)?;
+        // The directory of `quorate init` has the same layout if its nodes are called node1, node2, ...
+        if !nodes.iter().any(|node| node.can_be_cut) {
+            return Err(Failure::usage(format!(
+                "{} was not created by `quorate dev`; nothing was deleted. Use another --dir",
+                self.dir.display()
+            )));
+        }
+        topology.planned_files()?.without(&files_of(&nodes, None)).check_unused(&self.dir)
+    }
+
+    /// Removes the cluster with all its data, or the rest of an incomplete one. Other files remain.
     pub(super) fn remove(&self) -> Result<(), Failure> {
-        remove_cluster_files(&self.dir)
+        let dir = &self.dir;
+        let marker = dir.join(INCOMPLETE_MARKER_FILE);
+        if Self::exists(dir) {
+            fs::write(&marker, files_of(&DevNode::read_all_nodes(dir)?, None).to_lines())?;
+            fs::remove_file(dir.join(PROFILE_FILE))?;
+        }
+        ClusterFiles::from_lines(&fs::read_to_string(&marker)?).remove(dir)?;
+        // The empty marker lets the next start accept the files that remain.
+        Ok(fs::write(marker, "")?)
     }
 
     /// Creates the files of a new cluster.
     pub(super) fn create(dir: &Path, topology: &DevTopology) -> Result<Self, Failure> {
+        let files = topology.planned_files()?;
+        let directory = Self { dir: dir.to_owned() };
         let marker = dir.join(INCOMPLETE_MARKER_FILE);
-        if marker.exists() {
-            remove_cluster_files(dir)?;
-        }
         let mut entries = fs::read_dir(dir)?.filter_map(Result::ok);
-        if let Some(entry) = entries.find(|entry| entry.file_name() != LOCK_FILE) {
+        if marker.exists() {
+            directory.remove()?;
+            files.check_unused(dir)?;
+        } else if let Some(entry) = entries.find(|entry| entry.file_name() != LOCK_FILE) {
             let message = format!(
                 "{} is not a dev cluster and is not empty (it contains {}): use another --dir",
                 dir.display(),
@@ -268,15 +310,8 @@ impl DevDirectory {
             );
             return Err(Failure::usage(message));
         }
-        if topology.node_count() > NODES_MAX {
-            return Err(Failure::usage(format!(
-                "a dev cluster can be created with at most {NODES_MAX} nodes"
-            )));
-        }
-        topology.ports_of_node(topology.node_count())?;
-        File::create(&marker)?;
+        fs::write(&marker, files.to_lines())?;
         pki::write_gitignore(dir, "*")?;
-        let directory = Self { dir: dir.to_owned() };
         match directory.write_files(topology) {
             Ok(()) => {
                 fs::remove_file(&marker)?;
@@ -345,6 +380,7 @@ impl DevDirectory {
         after: &str,
     ) -> Result<(), Failure> {
         let home = self.dir.join(format!("node{number}"));
+        DirBuilder::new().recursive(true).mode(0o700).create(&home)?;
         let hosts = ["127.0.0.1".to_owned(), "localhost".to_owned()];
         let ca = self.dir.join("ca");
         pki::issue_node_certificate(&ca, &hosts, &home.join("tls"), &format!("n{number}"), None)?;
@@ -380,14 +416,9 @@ impl DevDirectory {
         }
         for (site, own) in sites.iter().filter(|_| sites.len() > 1) {
             let text = format!("{}site = \"{site}\"\n", profile(own));
-            fs::write(self.dir.join(Self::site_profile_file_name(site)), text)?;
+            fs::write(self.dir.join(site_profile_file_name(site)), text)?;
         }
         Ok(fs::write(self.dir.join(PROFILE_FILE), profile(&sites[0].1))?)
-    }
-
-    /// Returns the file name of the profile for the clients of a site.
-    pub(super) fn site_profile_file_name(site: &str) -> String {
-        format!("client-{site}.toml")
     }
 
     /// Creates the files of one more node, which joins the cluster through the existing nodes.
@@ -399,6 +430,7 @@ impl DevDirectory {
         Member::new(&first.name, &first.quic.to_string(), &first.zone, 1)
             .and_then(|member| member.with_site(site))
             .map_err(|error| Failure::usage(error.to_string()))?;
+        files_of(&nodes, Some(site)).without(&files_of(&nodes, None)).check_unused(&self.dir)?;
         let count = u16::try_from(nodes.len()).unwrap_or(u16::MAX);
         let port = |first: u16, step: u16| {
             let port = first.checked_add(count.saturating_mul(step));
@@ -428,37 +460,11 @@ impl DevDirectory {
         DevNode::from_config(&self.dir, count + 1)
     }
 
-    /// Reverts [`add_node`](Self::add_node): removes the new node from the dev cluster's files.
-    pub(super) fn undo_add_node(&self, node: &DevNode) -> Result<(), Failure> {
-        fs::remove_dir_all(node.directory())?;
-        // Remove the site's profile. It is recreated below if the site still has nodes.
-        let _ = fs::remove_file(self.dir.join(Self::site_profile_file_name(&node.site)));
+    /// Reverts [`add_node`](Self::add_node): removes the last node from the dev cluster's files.
+    pub(super) fn undo_add_node(&self) -> Result<(), Failure> {
+        let nodes = DevNode::read_all_nodes(&self.dir)?;
+        let before = files_of(&nodes[..nodes.len() - 1], None);
+        files_of(&nodes, None).without(&before).remove(&self.dir)?;
         self.write_profiles_and_sites()
     }
-}
-
-/// Removes all files of a dev cluster. `client.toml` goes first, which marks the directory as incomplete.
-fn remove_cluster_files(dir: &Path) -> Result<(), Failure> {
-    let profile = dir.join(PROFILE_FILE);
-    if profile.exists() {
-        File::create(dir.join(INCOMPLETE_MARKER_FILE))?;
-        fs::remove_file(profile)?;
-    }
-    let mut marked = None;
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        if entry.file_name() == LOCK_FILE {
-            continue;
-        }
-        if entry.file_name() == INCOMPLETE_MARKER_FILE {
-            marked = Some(entry.path());
-        } else if entry.file_type()?.is_dir() {
-            fs::remove_dir_all(entry.path())?;
-        } else {
-            fs::remove_file(entry.path())?;
-        }
-    }
-    // Remove the file that marks the directory as unfinished last, so that the next start can
-    // complete an interrupted removal.
-    marked.map_or(Ok(()), |path| Ok(fs::remove_file(path)?))
 }

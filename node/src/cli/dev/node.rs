@@ -4,7 +4,7 @@ use std::{
     fs::{self, File, OpenOptions},
     io::{Read as _, Write as _},
     net::{SocketAddr, TcpListener, TcpStream, UdpSocket},
-    os::unix::process::CommandExt as _,
+    os::unix::{fs::OpenOptionsExt as _, process::CommandExt as _},
     path::{Path, PathBuf},
     process::{Command, Stdio},
     time::{Duration, Instant},
@@ -151,11 +151,6 @@ impl DevNode {
         ports.map(|port| SocketAddr::new(self.quic.ip(), port))
     }
 
-    /// The node's directory.
-    pub(super) fn directory(&self) -> &Path {
-        &self.dir
-    }
-
     fn config_path(&self) -> PathBuf {
         self.dir.join("node.toml")
     }
@@ -224,7 +219,7 @@ impl DevNode {
 
     pub(super) fn spawn(&self) -> Result<(), Failure> {
         let mut log = OpenOptions::new();
-        let log = log.create(true).append(true).open(self.dir.join("node.log"))?;
+        let log = log.create(true).append(true).mode(0o600).open(self.dir.join("node.log"))?;
         let mut serve = Command::new(std::env::current_exe()?);
         for option in CONFIG_ENV_VARS {
             serve.env_remove(option);

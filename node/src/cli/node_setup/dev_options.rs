@@ -21,6 +21,7 @@ pub(crate) struct DevArgs {
     #[arg(long, default_value = "quorate-dev", global = true)]
     pub(crate) dir: PathBuf,
     /// Stop the running nodes, delete their data, and start again with the same nodes, ports and zones.
+    /// Other files in the directory are kept.
     #[arg(long)]
     pub(crate) fresh: bool,
     /// Choose free ports for a new cluster, so that many can run at once. --output json prints them.

@@ -54,7 +54,7 @@ pub(crate) struct InitArgs {
     #[arg(long, value_name = "HOST")]
     alias: Vec<String>,
     /// The data directory on each node's machine. A relative path is resolved from the directory of
-    /// node.toml. The default is `data`.
+    /// node.toml. The default is `data`, or /var/lib/quorate if node.toml is installed in /etc/quorate.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
     /// Number of partitions in the ring; must be a power of two. The default is 256 for each shard.

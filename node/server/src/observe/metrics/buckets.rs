@@ -1,7 +1,8 @@
 //! Metrics by bucket.
 //!
 //! Clients can send arbitrary bucket names. To bound the cardinality, only the first [`LABELS_MAX`] existing
-//! buckets that are used get their own label.
+//! buckets that are used get their own label. The sums over all buckets are counted separately, so that they
+//! do not fall when a bucket is dropped.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,7 +18,7 @@ use quorate_runtime::cluster::authorization::{AccessRight, Resource};
 use quorate_wire::{Request, Response};
 use rustc_hash::FxHashMap;
 
-use super::op_label::Op;
+use super::{op_label::Op, text_format::ALL_BUCKETS};
 
 /// The maximum number of buckets with a label of their own. Each has 17 series.
 const LABELS_MAX: usize = 100;
@@ -59,7 +60,7 @@ impl BucketMetricFamilies {
         families
     }
 
-    fn create_series(&self, bucket: &str) -> Arc<BucketSeries> {
+    fn create_series(&self, bucket: &str, sum: Option<&Arc<BucketSeries>>) -> Arc<BucketSeries> {
         let counter = |kind, outcome| {
             let labels = request_labels(bucket, kind, outcome);
             self.requests.get_or_create(&labels).clone()
@@ -68,6 +69,7 @@ impl BucketMetricFamilies {
         Arc::new(BucketSeries {
             requests: REQUEST_KINDS.map(|kind| OUTCOMES.map(|outcome| counter(kind, outcome))),
             duration: self.durations.get_or_create(&labels).clone(),
+            sum: sum.cloned(),
         })
     }
 
@@ -86,6 +88,8 @@ impl BucketMetricFamilies {
 pub(crate) struct BucketSeries {
     requests: [[Counter; OUTCOMES.len()]; REQUEST_KINDS.len()],
     duration: Histogram,
+    /// The series of all buckets, unless this is that one.
+    sum: Option<Arc<Self>>,
 }
 
 impl BucketSeries {
@@ -104,6 +108,9 @@ impl BucketSeries {
         if !matches!(op, Op::Wait | Op::Feed) {
             self.duration.observe(took.as_secs_f64());
         }
+        if let Some(sum) = &self.sum {
+            sum.count_request(op, response, took);
+        }
     }
 }
 
@@ -113,12 +120,15 @@ pub(crate) struct SeriesByBucket {
     families: BucketMetricFamilies,
     by_bucket: FxHashMap<String, Arc<BucketSeries>>,
     overflow: Arc<BucketSeries>,
+    sum: Arc<BucketSeries>,
 }
 
 impl SeriesByBucket {
     pub(crate) fn new(families: BucketMetricFamilies) -> Self {
+        let sum = families.create_series(ALL_BUCKETS, None);
         Self {
-            overflow: families.create_series(OVERFLOW_LABEL),
+            overflow: families.create_series(OVERFLOW_LABEL, Some(&sum)),
+            sum,
             by_bucket: FxHashMap::default(),
             families,
         }
@@ -144,7 +154,7 @@ impl SeriesByBucket {
         if self.by_bucket.len() >= LABELS_MAX || !may_add_label(bucket) {
             return Some(self.overflow.clone());
         }
-        let series = self.families.create_series(bucket);
+        let series = self.families.create_series(bucket, Some(&self.sum));
         self.by_bucket.insert(bucket.to_owned(), series.clone());
         Some(series)
     }
@@ -184,7 +194,8 @@ mod tests {
         let mut out = String::new();
         text::encode(&mut out, &registry).unwrap();
         let series = out.lines().filter(|line| !line.starts_with('#'));
-        assert_eq!(series.count(), 17 * (LABELS_MAX + 1));
+        assert_eq!(series.count(), 17 * (LABELS_MAX + 2));
+        assert!(out.contains("{bucket=\"\",kind=\"read\",outcome=\"ok\"} 107\n"));
         assert!(out.contains("{bucket=\"(other)\",kind=\"read\",outcome=\"ok\"} 6\n"));
         assert!(out.contains("\"late\"") && !out.contains("\"b0\"") && !out.contains("unknown"));
     }

@@ -12,7 +12,7 @@ use prometheus_client::{
 };
 use quorate_wire::by_node::ClusterReport;
 
-use super::text_format::encode_registry;
+use super::text_format::{ALL_BUCKETS, encode_registry};
 use crate::view::cluster_health::ClusterHealth;
 
 /// Bounds the cardinality during an outage of a cluster with many buckets.
@@ -56,13 +56,21 @@ pub(crate) fn health_metrics_text(
         conditions,
     );
     let unavailable = Family::<Labels<3>, Gauge<f64, AtomicU64>>::default();
-    for failure in health.unavailable.iter().flatten().take(UNAVAILABLE_BUCKET_SERIES_MAX) {
-        let labels = escaped_labels([
-            ("bucket", &failure.bucket),
-            ("operation", failure.operation),
-            ("site", failure.site.as_deref().unwrap_or_default()),
-        ]);
-        unavailable.get_or_create(&labels).set(failure.share);
+    for (index, failure) in health.unavailable.iter().flatten().enumerate() {
+        let gauge = |bucket: &str| {
+            let labels = escaped_labels([
+                ("bucket", bucket),
+                ("operation", failure.operation),
+                ("site", failure.site.as_deref().unwrap_or_default()),
+            ]);
+            unavailable.get_or_create(&labels).clone()
+        };
+        // A sum of fractions would mean nothing, so the worst bucket stands for all.
+        let worst = gauge(ALL_BUCKETS);
+        worst.set(failure.share.max(worst.get()));
+        if index < UNAVAILABLE_BUCKET_SERIES_MAX {
+            gauge(&failure.bucket).set(failure.share);
+        }
     }
     registry.register(
         "unavailable_keys_ratio",

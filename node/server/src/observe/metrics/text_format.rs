@@ -5,7 +5,42 @@
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
+use bytes::Bytes;
 use prometheus_client::{encoding::text, registry::Registry};
+
+/// The value of the label `bucket` in a series that stands for all buckets.
+pub(super) const ALL_BUCKETS: &str = "";
+
+/// The encoded metrics, for those who may know the names of all buckets and for everybody else.
+#[derive(Clone, Default)]
+pub(crate) struct MetricsTexts {
+    pub(crate) by_bucket: Bytes,
+    /// Has no label `bucket`.
+    pub(crate) public: Bytes,
+}
+
+impl MetricsTexts {
+    /// Separates the series of single buckets from those of [`ALL_BUCKETS`].
+    pub(crate) fn split(text: &str) -> Self {
+        let (mut by_bucket, mut public) = (String::new(), String::new());
+        for line in text.split_inclusive('\n') {
+            if !line.contains("bucket=\"") {
+                by_bucket.push_str(line);
+                public.push_str(line);
+            } else if let Some((before, after)) = line.split_once("bucket=\"\"") {
+                public.extend(match (before.strip_suffix('{'), after.strip_prefix('}')) {
+                    (Some(name), Some(value)) => [name, value],
+                    (Some(_), None) => [before, after.trim_start_matches(',')],
+                    (None, _) => [before.trim_end_matches(','), after],
+                });
+            } else {
+                by_bucket.push_str(line);
+            }
+        }
+        let shrink = |text: String| text.into_bytes().into_boxed_slice().into();
+        Self { by_bucket: shrink(by_bucket), public: shrink(public) }
+    }
+}
 
 /// Encodes all metrics, except the samples of the `unknown` ones: zero would look like a measurement.
 pub(super) fn encode_registry(registry: &Registry, unknown: &[&str]) -> String {
@@ -60,6 +95,16 @@ pub(crate) fn merge_shard_texts(texts: &[(usize, String)]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn public_text_has_the_sums_and_no_bucket_label() {
+        let common = "# TYPE a counter\nb_bucket{le=\"1\"} 9\n";
+        let named = "a{bucket=\"x\"} 1\na{le=\"1\",bucket=\"x\"} 2\n";
+        let sums = "a{bucket=\"\"} 3\na{bucket=\"\",k=\"\"} 4\na{le=\"1\",bucket=\"\",k=\"\"} 5\n";
+        let texts = MetricsTexts::split(&[common, named, sums].concat());
+        assert_eq!(texts.by_bucket, [common, named].concat());
+        assert_eq!(texts.public, [common, "a 3\na{k=\"\"} 4\na{le=\"1\",k=\"\"} 5\n"].concat());
+    }
 
     #[test]
     fn merged_shards_keep_the_samples_of_a_metric_together() {
