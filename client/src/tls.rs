@@ -161,6 +161,7 @@ pub struct Credentials {
     identity: Identity,
     expiry: CertificateExpiry,
     trusted_issuers: Vec<String>,
+    weak_ca_algorithm: Option<&'static str>,
     provider: Arc<CryptoProvider>,
 }
 
@@ -204,6 +205,7 @@ impl Credentials {
         let own = chain.first().ok_or(TlsError::Nobody)?;
         let identity = Identity::of(own)?;
         let mut expiry = CertificateExpiry { own: Identity::expiry(own)?, ca: 0 };
+        let weak_ca_algorithm = cas.iter().find_map(Identity::weak_key_algorithm);
         let mut trusted_issuers = Vec::new();
         for ca in cas {
             // A CA certificate is self-signed, so its issuer is the CA's own name.
@@ -219,6 +221,7 @@ impl Credentials {
             identity,
             expiry,
             trusted_issuers,
+            weak_ca_algorithm,
             provider: Arc::new(crypto_provider()),
         })
     }
@@ -251,6 +254,12 @@ impl Credentials {
     #[must_use]
     pub fn trusted_issuers(&self) -> &[String] {
         &self.trusted_issuers
+    }
+
+    /// The algorithm of a trusted CA's key that is weaker than a P-384 key, if there is one.
+    #[must_use]
+    pub const fn weak_ca_algorithm(&self) -> Option<&'static str> {
+        self.weak_ca_algorithm
     }
 
     /// The configuration for dialling nodes. With `expected_name`, only that node is accepted.

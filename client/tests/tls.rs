@@ -12,6 +12,7 @@ use quorate_client::{
     transport,
 };
 use rcgen::ExtendedKeyUsagePurpose;
+use rustls::{NamedGroup, pki_types::PrivateKeyDer};
 
 use support::{CLUSTER_ID, CertificateAuthority, credentials_of, key_usages, wait_until};
 
@@ -210,6 +211,35 @@ async fn client_without_certificate_is_rejected() {
     let result = handshake_with_config(&named, config).await;
     assert!(result.accepted.is_err());
     assert!(result.dialled.is_err());
+}
+
+/// A peer with only P-384, such as a client of release 0.6.0, and one with only the post-quantum exchange.
+#[tokio::test]
+async fn node_supports_old_and_post_quantum_key_exchange() {
+    let ca = CertificateAuthority::new();
+    let node = ca.custom_credentials(CLUSTER_ID, Role::Node, "n1", |params| {
+        params.subject_alt_names.push(rcgen::SanType::DnsName(SERVER_NAME.try_into().unwrap()));
+    });
+    let uri = ca.credentials(CLUSTER_ID, Role::Read, "c").identity().to_uri();
+    let (certificate, key) = ca.issue(&[uri], key_usages(Role::Read), |_| {});
+    assert_eq!(transport::crypto_provider().kx_groups[0].name(), NamedGroup::X25519MLKEM768);
+    for group in [NamedGroup::secp384r1, NamedGroup::X25519MLKEM768] {
+        let mut provider = transport::crypto_provider();
+        provider.kx_groups.retain(|known| known.name() == group);
+        let mut roots = rustls::RootCertStore::empty();
+        roots.add(ca.der()).unwrap();
+        let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
+        let mut tls = rustls::ClientConfig::builder_with_provider(provider.into())
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .unwrap()
+            .with_root_certificates(roots)
+            .with_client_auth_cert(vec![certificate.der().clone()], key)
+            .unwrap();
+        tls.alpn_protocols = vec![Alpn::Client.name().to_vec()];
+        let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
+        let config = quinn::ClientConfig::new(std::sync::Arc::new(crypto));
+        assert_eq!(handshake_with_config(&node, config).await.dialled.unwrap().name, "n1");
+    }
 }
 
 #[tokio::test]

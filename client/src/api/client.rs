@@ -101,6 +101,14 @@ impl ClientBuilder {
         self
     }
 
+    /// Sends the first few requests over the first connection, as long as its node serves them. For a program
+    /// that ends after these, another handshake would cost the cluster more than forwarding them does.
+    #[doc(hidden)]
+    pub const fn short_lived(mut self) -> Self {
+        self.settings.is_short_lived = true;
+        self
+    }
+
     /// Runs the connections on this runtime instead of a dedicated thread, saving two thread switches per
     /// request. Locks are not renewed while the runtime is blocked, and its shutdown closes the client.
     pub fn runtime(mut self, runtime: Handle) -> Self {
@@ -221,6 +229,7 @@ impl Client {
                 pinned_node: None,
                 in_flight_max: DEFAULT_IN_FLIGHT_MAX,
                 discovers_nodes: true,
+                is_short_lived: false,
                 trace_source: None,
                 lost_writes: None,
             },

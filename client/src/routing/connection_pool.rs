@@ -9,7 +9,7 @@ use std::{
     fmt,
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU32, AtomicU64, Ordering},
     },
     time::{Duration, UNIX_EPOCH},
 };
@@ -39,7 +39,7 @@ use crate::{
     policy::{
         backpressure::{AdmissionQueue, OperationTimeout},
         cluster_clock::{ClusterClock, wall_clock},
-        node_selection::{SelectionPolicy, splitmix64},
+        node_selection::{LinkHealth, SelectionPolicy, splitmix64},
     },
     profile::Profile,
     routing::{
@@ -68,6 +68,9 @@ const SEED_DIAL_STAGGER: Duration = Duration::from_millis(200);
 const RING_FETCH_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// How often the background task checks for unresponsive nodes, and reconnects to lost ones.
 const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// How many requests a short-lived client sends over one connection before it routes them by key. Forwarding
+/// them costs the nodes about as much as one handshake.
+const SINGLE_CONNECTION_REQUESTS: u32 = 16;
 
 /// How often the background task looks for changes to log.
 const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -83,6 +86,7 @@ pub(crate) struct ClientSettings {
     pub(crate) pinned_node: Option<String>,
     pub(crate) in_flight_max: usize,
     pub(crate) discovers_nodes: bool,
+    pub(crate) is_short_lived: bool,
     pub(crate) trace_source: Option<TraceSource>,
     pub(crate) lost_writes: Option<Arc<LostWrites>>,
 }
@@ -123,6 +127,8 @@ pub(crate) struct Pool {
     ring_fetch_timeout: Duration,
     /// False if only the seeds may be dialled.
     discovers_nodes: bool,
+    /// What is left of [`SINGLE_CONNECTION_REQUESTS`]; zero unless the client is short-lived.
+    single_connection_requests: AtomicU32,
     pub(crate) operation_queue: AdmissionQueue,
     pub(crate) long_poll_queue: AdmissionQueue,
     pub(crate) failover: RecentlyFailedNodes,
@@ -182,6 +188,11 @@ impl Pool {
             ring_update_lock: Mutex::new(()),
             ring_fetch_timeout: settings.timeout.duration().max(RING_FETCH_TIMEOUT_MIN),
             discovers_nodes: settings.discovers_nodes,
+            single_connection_requests: AtomicU32::new(if settings.is_short_lived {
+                SINGLE_CONNECTION_REQUESTS
+            } else {
+                0
+            }),
             operation_queue: AdmissionQueue::new(settings.in_flight_max),
             long_poll_queue: AdmissionQueue::new(LONG_POLLS_MAX),
             failover: RecentlyFailedNodes::default(),
@@ -461,10 +472,29 @@ impl Pool {
         }
         let table = self.routing_table.load();
         let table = table.as_ref()?;
+        // A retry needs another node, and the conditional writes of a batch need their keys' first replica.
+        if !tried.is_empty() || preference == SelectionPolicy::FirstReplica {
+            self.single_connection_requests.store(0, Ordering::Relaxed);
+        } else if let Some(link) = self.reuse_single_connection(table) {
+            return Some(link);
+        }
         let inputs =
             NodeSelectionInputs { now: Instant::now(), random: splitmix64(self.next_rng_seed()) };
         let chosen = table.choose_node(&self.seeds, route, preference, tried, inputs);
         chosen.cloned()
+    }
+
+    /// Returns the connected node for one of the first requests of a short-lived client, if it is healthy.
+    fn reuse_single_connection(&self, table: &RoutingTable) -> Option<Arc<NodeLink>> {
+        let left = &self.single_connection_requests;
+        left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).ok()?;
+        let link = table.member_node_links().find(|link| link.connection().is_some())?;
+        let state = link.routing_candidate(false, Instant::now());
+        if state.health == LinkHealth::Up && !state.unresponsive {
+            return Some(link.clone());
+        }
+        left.store(0, Ordering::Relaxed);
+        None
     }
 
     /// Records a bucket's replica count, so that later requests are spread over all its replicas.

@@ -9,10 +9,14 @@ use quorate_ring::NAME_BYTES_MAX;
 use rustls::pki_types::CertificateDer;
 use x509_parser::{
     extensions::GeneralName,
+    oid_registry::OID_SIG_ED25519,
     prelude::{FromDer, X509Certificate},
+    public_key::PublicKey,
 };
 
 const IDENTITY_URI_SCHEME: &str = "quorate://";
+/// The size of an RSA key that is as strong as a P-384 key: 192 bits of security.
+const RSA_BITS_LIKE_P384: usize = 7_680;
 
 /// What the owner of a certificate may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -107,6 +111,18 @@ impl Identity {
             X509Certificate::from_der(certificate).map_err(|_| IdentityError::Unreadable)?;
         let seconds = parsed.validity().not_after.timestamp();
         Ok(u64::try_from(seconds).unwrap_or(0))
+    }
+
+    /// The algorithm of the certificate's key, if that key is weaker than a P-384 key.
+    #[must_use]
+    pub fn weak_key_algorithm(certificate: &CertificateDer<'_>) -> Option<&'static str> {
+        let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+        let key = parsed.public_key();
+        match key.parsed() {
+            Ok(PublicKey::EC(point)) if point.key_size() < 384 => Some("P-256"),
+            Ok(PublicKey::RSA(rsa)) if rsa.key_size() < RSA_BITS_LIKE_P384 => Some("RSA"),
+            _ => (key.algorithm.algorithm == OID_SIG_ED25519).then_some("Ed25519"),
+        }
     }
 
     /// The name of the CA that has signed the certificate.

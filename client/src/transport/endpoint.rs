@@ -11,7 +11,7 @@ use quinn_proto::{
     HashedConnectionIdGenerator,
     crypto::{CryptoError, HmacKey},
 };
-use rustls::crypto::{CryptoProvider, SecureRandom, ring};
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use socket2::{Domain, Protocol, Socket, Type};
 
 /// Size of the socket buffers, for bursts on many connections. The kernel may grant less.
@@ -88,20 +88,15 @@ impl HmacKey for StatelessResetKey {
     }
 }
 
-/// Returns the cryptography of all connections.
-#[expect(
-    deprecated,
-    reason = "`ring` has no post-quantum key exchange, but AWS-LC would burden every application"
-)]
+/// Returns the cryptography of all connections. It prefers the post-quantum key exchange X25519MLKEM768.
 pub fn crypto_provider() -> CryptoProvider {
-    ring::default_provider()
+    aws_lc_rs::default_provider()
 }
 
-/// Fills `bytes` from the system's random generator.
+/// Fills `bytes` from the system's random generator. That of [`crypto_provider`] keeps state in memory, so
+/// two copies of a process from one snapshot could draw the same bytes from it.
 pub(crate) fn fill_random(bytes: &mut [u8]) -> io::Result<()> {
-    let source: &dyn SecureRandom = crypto_provider().secure_random;
-    source
-        .fill(bytes)
+    getrandom::fill(bytes)
         .map_err(|_| io::Error::other("the system's random number generator is unavailable"))
 }
 

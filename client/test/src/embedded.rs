@@ -16,11 +16,11 @@ use quorate_client::{
 };
 use quorate_server::{
     ExitReason, ServeError, Sockets, StopHandle, access::bearer_token::SigningKey,
-    config::NodeConfig, serve_embedded, view::text_formats::hex,
+    config::NodeConfig, serve_embedded,
 };
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
-    SanType,
+    PKCS_ECDSA_P384_SHA384, SanType,
 };
 use tempfile::TempDir;
 
@@ -50,7 +50,7 @@ impl ClusterFiles {
     pub fn create(nodes: &[Addresses]) -> io::Result<Self> {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let key = KeyPair::generate().map_err(io::Error::other)?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384).map_err(io::Error::other)?;
         let files = Self {
             dir: tempfile::Builder::new().prefix("quorate-test-").tempdir()?,
             authority: CertifiedIssuer::self_signed(params, key).map_err(io::Error::other)?,
@@ -104,7 +104,7 @@ impl ClusterFiles {
         fs::write(dir.join("ca.pem"), self.authority.pem())?;
         fs::write(dir.join("node.pem"), certificate)?;
         write_secret(&dir.join("node.key"), &key)?;
-        let public = hex(&self.token_key.public_key());
+        let public = self.token_key.public_key();
         write_secret(&dir.join("cluster.key"), &format!("{}\n{public}\n", "5a".repeat(32)))
     }
 
@@ -122,7 +122,7 @@ impl ClusterFiles {
             params.subject_alt_names.push(SanType::URI(identity.to_uri().try_into()?));
             params.extended_key_usages =
                 vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-            let key = KeyPair::generate()?;
+            let key = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?;
             Ok((params.signed_by(&key, &self.authority)?.pem(), key.serialize_pem()))
         };
         issue().map_err(io::Error::other::<rcgen::Error>)

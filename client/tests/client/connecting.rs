@@ -61,6 +61,25 @@ async fn handshake_slower_than_failover_timeout_still_connects() {
 }
 
 #[tokio::test]
+async fn short_lived_client_opens_more_connections_only_after_many_requests() {
+    let mut cluster = MockCluster::start(5, store_handler());
+    cluster.profile.nodes.truncate(1);
+    let builder = Client::builder(&cluster.profile).timeout(LONG_TIMEOUT);
+    let client = builder.short_lived().connect().await.unwrap();
+    let get = async |key: u32| client.bucket("b").get(key.to_string()).await.unwrap();
+    for key in 0..8 {
+        get(key).await;
+        sleep(Duration::from_millis(20)).await; // time for any dial in the background
+    }
+    assert_eq!(client.stats().connections_opened, 1);
+    wait_until("the client uses other nodes", async || {
+        get(0).await;
+        client.stats().connections_opened > 1
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn connect_errors_distinguish_dns_from_network_failure() {
     let cluster = MockCluster::start(1, store_handler());
     let unresponsive = UdpSocket::bind("127.0.0.1:0").await.unwrap();

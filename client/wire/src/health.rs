@@ -43,6 +43,10 @@ string_enum! {
         DataLoss = "data_loss",
         /// The lock on the node's state machine has limited it while cores were idle. More shards would help.
         LockSaturated = "lock_saturated",
+        /// A key of the node, of its CA or for tokens is weaker than P-384, and should be replaced.
+        WeakKey = "weak_key",
+        /// The cluster has not formed, because an initial member has not responded.
+        AwaitsInitialMembers = "awaits_initial_members",
         /// A condition that only a later release knows.
         #[serde(other)]
         Other = "other",
@@ -61,7 +65,7 @@ impl ConditionKind {
             Self::WriteStall => "writes wait for compactions",
             Self::StoreUnopenable => "the store cannot be opened",
             Self::CorruptionFound => "corruption was found",
-            Self::EngineLimit => "near the size limit of the storage engine",
+            Self::EngineLimit => "above the tested size of the storage engine",
             Self::NotAdmitted => "waits to be staged",
             Self::Removed => "removed from the ring",
             Self::LeftRing => "no longer in the ring",
@@ -72,6 +76,8 @@ impl ConditionKind {
             Self::SecondCluster => "may belong to an earlier cluster",
             Self::DataLoss => "data is lost",
             Self::LockSaturated => "more shards would help",
+            Self::WeakKey => "a key should be replaced",
+            Self::AwaitsInitialMembers => "waits for initial members",
             Self::Other => "unhealthy",
         }
     }

@@ -81,6 +81,7 @@ impl ConnectionSettings {
         // Disable the client's in-flight limit, because each command limits its own concurrency.
         let mut builder = Client::builder(&profile)
             .runtime(tokio::runtime::Handle::current())
+            .short_lived()
             .max_in_flight(usize::MAX);
         if let Some(timeout) = self.timeout {
             builder = builder.timeout(timeout);

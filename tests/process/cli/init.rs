@@ -247,6 +247,7 @@ fn ca_rotation_steps_are_ordered_and_repeatable() {
     let some = "--ca cluster/ca cluster/n1/tls";
     for _ in 0..2 {
         let old = read("ca/ca.pem");
+        let old_keys = ["n3/tls/node.key", "client/client.key"].map(|file| (file, read(file)));
         for (step, holders, missing) in [
             ("sign", ALL_TLS_DIRS, Some("trust")),
             ("trust", some, None),
@@ -267,6 +268,7 @@ fn ca_rotation_steps_are_ordered_and_repeatable() {
         }
         let new = read("n3/tls/ca.pem");
         assert!(new != old && new == read("ca/ca.pem") && new.matches("BEGIN").count() == 1);
+        assert!(old_keys.iter().all(|(file, old)| read(file) != *old));
     }
     assert_eq!(read("n1/tls/cluster.key"), secret, "tokens stay valid");
 

@@ -7,7 +7,7 @@
 use std::{fs, path::Path, process::Command};
 
 use quorate_harness::{
-    DevCluster, cli_output::export, http::HttpClient, redis::RedisClient, wait_until, words,
+    DevCluster, cli_output::export, http::HttpClient, redis::RedisClient, signal, wait_until, words,
 };
 use serde_json::{Value, json};
 
@@ -190,6 +190,53 @@ fn cluster_from_0_6_0_starts(engine: &str) {
     let dev = start(&format!("0.6.0-{engine}"));
     check_cluster(&dev);
     assert_eq!(dev.engine(1), engine);
+}
+
+#[test]
+fn weak_keys_are_named_until_a_rotation_has_replaced_them() {
+    let dev = prepare("0.6.0-fjall");
+    let nodes = (1..=NODES).map(|number| format!(" quorate-dev/node{number}/tls"));
+    let dirs = format!("--ca quorate-dev/ca quorate-dev/client{}", nodes.collect::<String>());
+    let renew =
+        || String::from_utf8(dev.output(&words(&format!("tls renew {dirs}"))).stderr).unwrap();
+    let status = || dev.ok(&words("cluster status")).json.to_string();
+    let token = || {
+        let issued = dev.ok(&words("tls token --ca quorate-dev/ca --role admin"));
+        issued.json["token"].as_str().unwrap().to_owned()
+    };
+    let advice = renew();
+    for part in ["P-256 key of the CA", "P-256 key of quorate-dev/client", "rotate trust --tokens"]
+    {
+        assert!(advice.contains(part), "{advice}");
+    }
+
+    dev.start_nodes().result().unwrap();
+    dev.wait_until_settled();
+    wait_until("the status names the keys", || status().contains("P-256 key of n4"));
+    assert!(!status().contains("Ed25519"), "nodes of 0.6.0 know no other tokens");
+    wait_until("the upgrade is finalized", || dev.run(&words("cluster finalize --yes")).result());
+    wait_until("the status names the key for tokens", || status().contains("Ed25519"));
+
+    let old_token = token();
+    let http_status =
+        |token| HttpClient::new(&dev, 1).with_token(token).get("/v1/buckets", &[]).status;
+    let rotate = |step: &str| {
+        dev.ok(&words(&format!("tls rotate {step} {dirs}")));
+        for number in 1..=NODES {
+            let reloads = || dev.log(number).matches("were reloaded").count();
+            let before = reloads();
+            signal(dev.pid(number).unwrap(), "HUP");
+            wait_until("the node has reloaded", || reloads() > before);
+        }
+    };
+    rotate("trust --tokens");
+    let new_token = token();
+    rotate("sign");
+    assert_eq!([http_status(&old_token), http_status(&new_token)], [200, 200]);
+    rotate("retire");
+    assert_eq!([http_status(&old_token), http_status(&new_token)], [401, 200]);
+    assert_eq!(renew(), "");
+    wait_until("the status names no key", || !status().contains("weak_key"));
 }
 
 /// The fixture's nodes all start at new addresses. The first seed of n1 is n2, and that of n2 is n1.

@@ -80,8 +80,8 @@ fn build() -> Vec<PathBuf> {
     if cfg!(feature = "rocksdb") {
         cargo.args(["--features", "rocksdb"]);
     }
-    // Remove the package variables that Cargo set for this test. The build script of the `ring` crate watches
-    // them, so they would trigger a rebuild.
+    // Remove the package variables that Cargo set for this test. A build script that watches them
+    // would trigger a rebuild.
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {

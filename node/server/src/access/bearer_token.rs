@@ -1,40 +1,54 @@
 //! Bearer tokens for HTTP and Redis: their format, and the keys that sign and check them.
 //!
-//! The CA signs tokens with Ed25519. Nodes have only the public key, so their files cannot be used to issue
-//! one. After its prefix, a token is the base64 encoding of these fields, with little-endian numbers:
+//! The CA signs tokens with ECDSA on P-384, or with Ed25519 if it still has such a key. Nodes have only the
+//! public key, so their files cannot be used to issue one.
+//!
+//! After its prefix, a token is the base64 encoding of these fields, with little-endian numbers:
 //!
 //! | role | scoped | random id | expiry | name | signature | tag |
 //! |---|---|---|---|---|---|---|
-//! | 1 byte | 1 | 8 | 8 | up to 64 | 64 | 8 |
+//! | 1 byte | 1 | 8 | 8 | up to 64 | 96, or 64 with Ed25519 | 8 |
 //!
 //! Verifying a signature is slow, so a node caches verified tokens, and checks the tag first. The tag is a
-//! hash keyed with the public key, which clients do not know. It does not authenticate the token, but
-//! prevents clients from overloading a node with forged signatures.
+//! hash with a key that clients do not know. It does not authenticate the token, but selects the public key,
+//! and prevents clients from overloading a node with forged signatures.
 
 use std::{
-    io,
+    fmt, io,
     num::NonZeroUsize,
     path::Path,
     sync::{Arc, Mutex},
 };
 
+use aws_lc_rs::{
+    rand::SystemRandom,
+    signature::{
+        ECDSA_P384_SHA384_FIXED, ECDSA_P384_SHA384_FIXED_SIGNING, ED25519, EcdsaKeyPair,
+        Ed25519KeyPair, KeyPair as _, UnparsedPublicKey,
+    },
+};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use data_encoding::HEXLOWER_PERMISSIVE;
 use lru::LruCache;
 use quorate_runtime::message::{Principal, Role};
 use quorate_wire::CredentialId;
-use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 
 use super::user::{AuthMethod, User};
 use crate::{
-    config::{error::ServeError, files::read_key_file},
+    config::{error::ServeError, files::parse_private_file},
     os::random::random,
     view::text_formats::hex,
 };
 
 /// The prefix of every token, so that people and secret scanners recognise it.
 pub const TOKEN_PREFIX: &str = "quorate1.";
-const SIGNATURE_BYTES: usize = 64;
-const TOKEN_CHARS_MAX: usize = 256;
+const P384_SIGNATURE_BYTES: usize = 96;
+const ED25519_SIGNATURE_BYTES: usize = 64;
+/// The size of a word in `cluster.key`, and of an Ed25519 key.
+const WORD_BYTES: usize = 32;
+/// The first byte of a public key that has both coordinates.
+const UNCOMPRESSED_POINT: u8 = 4;
+const TOKEN_CHARS_MAX: usize = 320;
 /// The capacity of the cache of verified tokens.
 const CACHED_TOKENS_MAX: NonZeroUsize = NonZeroUsize::new(4_096).expect("it is not zero");
 /// The encoded expiry of a token that never expires.
@@ -63,36 +77,61 @@ pub struct IssuedToken {
 
 /// The private key that signs tokens.
 pub struct SigningKey {
-    seed: [u8; 32],
-    key_pair: Ed25519KeyPair,
+    /// The content of the key's file: a P-384 key in PKCS #8, or an Ed25519 seed.
+    secret: Vec<u8>,
+    key_pair: SigningKeyPair,
+}
+
+enum SigningKeyPair {
+    P384(EcdsaKeyPair),
+    /// The key of a CA from release 0.6.0 or earlier, whose nodes know no other kind.
+    Ed25519(Ed25519KeyPair),
 }
 
 impl SigningKey {
-    fn from_seed(seed: [u8; 32]) -> Self {
-        let key_pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("any 32 bytes are a seed");
-        Self { seed, key_pair }
+    fn from_secret(secret: Vec<u8>) -> Option<Self> {
+        let key_pair = if secret.len() == WORD_BYTES {
+            SigningKeyPair::Ed25519(Ed25519KeyPair::from_seed_unchecked(&secret).ok()?)
+        } else {
+            let key_pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P384_SHA384_FIXED_SIGNING, &secret);
+            SigningKeyPair::P384(key_pair.ok()?)
+        };
+        Some(Self { secret, key_pair })
     }
 
-    /// Makes a new key. Fails if the system has no randomness.
+    /// Makes a new P-384 key. Fails if the system has no randomness.
     pub fn generate() -> io::Result<Self> {
-        random().map(Self::from_seed).map_err(io::Error::other)
+        let secret =
+            EcdsaKeyPair::generate_pkcs8(&ECDSA_P384_SHA384_FIXED_SIGNING, &SystemRandom::new());
+        let key = secret.ok().and_then(|secret| Self::from_secret(secret.as_ref().to_vec()));
+        key.ok_or_else(|| io::Error::other("cannot generate a key for tokens"))
     }
 
     /// Reads a key from a private file that holds its [`to_key_file_text`](Self::to_key_file_text).
     pub fn read(path: &Path) -> Result<Self, ServeError> {
-        Ok(Self::from_seed(read_key_file(path)?.secret))
+        let parse = |text: &str| {
+            Self::from_secret(HEXLOWER_PERMISSIVE.decode(text.trim().as_bytes()).ok()?)
+        };
+        parse_private_file(path, parse, "it does not hold a key that signs tokens")
     }
 
     /// Returns the content of the key's file.
     pub fn to_key_file_text(&self) -> String {
-        format!("{}\n", hex(&self.seed))
+        format!("{}\n", hex(&self.secret))
     }
 
-    /// Returns the public key, which nodes need.
-    pub fn public_key(&self) -> [u8; 32] {
-        let mut public = [0; 32];
-        public.copy_from_slice(self.key_pair.public_key().as_ref());
-        public
+    /// Returns the key with which nodes verify the tokens.
+    pub fn public_key(&self) -> VerifyingKey {
+        match &self.key_pair {
+            SigningKeyPair::P384(key_pair) => VerifyingKey {
+                tag_key: blake3::derive_key("Quorate 2027-01-10 tag of tokens", &self.secret),
+                p384_point: Some(key_pair.public_key().as_ref().to_vec()),
+            },
+            SigningKeyPair::Ed25519(key_pair) => VerifyingKey {
+                tag_key: std::array::from_fn(|at| key_pair.public_key().as_ref()[at]),
+                p384_point: None,
+            },
+        }
     }
 
     /// Issues a token with a random id. Fails if the system's random number generator does.
@@ -102,19 +141,75 @@ impl SigningKey {
         bytes.extend(id);
         bytes.extend(claims.expires.unwrap_or(NO_EXPIRY).to_le_bytes());
         bytes.extend(claims.name.as_bytes());
-        let signature = self.key_pair.sign(&bytes);
+        let signature = match &self.key_pair {
+            SigningKeyPair::P384(key_pair) => {
+                key_pair.sign(&SystemRandom::new(), &bytes).map_err(io::Error::other)?
+            }
+            SigningKeyPair::Ed25519(key_pair) => key_pair.sign(&bytes),
+        };
         bytes.extend(signature.as_ref());
         Ok(IssuedToken {
-            text: encode_token_text(&self.public_key(), &bytes),
+            text: encode_token_text(&self.public_key().tag_key, &bytes),
             id: CredentialId::Token(u64::from_le_bytes(id)),
         })
+    }
+}
+
+/// What a node needs to verify tokens. It is displayed as a line of `cluster.key`.
+///
+/// The line is an Ed25519 public key, or else the tag's key and both coordinates of a P-384 public key. Both
+/// are split into words of 64 hex digits, because a node of release 0.6.0 does not start with any other word.
+#[derive(Clone)]
+pub struct VerifyingKey {
+    /// The key of the tags, which also identifies this key. For Ed25519, it is the public key. That would not
+    /// do for P-384, whose public key can be computed from a signature.
+    tag_key: [u8; WORD_BYTES],
+    /// The P-384 public key, uncompressed as in SEC 1; `None` for Ed25519.
+    p384_point: Option<Vec<u8>>,
+}
+
+impl VerifyingKey {
+    /// Reads the decoded words of a line.
+    pub(crate) fn from_words(words: &[[u8; WORD_BYTES]]) -> Option<Self> {
+        let (&tag_key, coordinates) = words.split_first()?;
+        let p384_point = match coordinates.len() {
+            0 => None,
+            3 => Some([&[UNCOMPRESSED_POINT], coordinates.as_flattened()].concat()),
+            _ => return None,
+        };
+        Some(Self { tag_key, p384_point })
+    }
+
+    /// True for an Ed25519 key, which is weaker than the certificates' keys.
+    pub const fn is_weak(&self) -> bool {
+        self.p384_point.is_none()
+    }
+
+    /// Returns the claims at the start of `signed`, if the signature at its end is valid.
+    fn verified_claims<'a>(&self, signed: &'a [u8]) -> Option<&'a [u8]> {
+        let (key, signature_bytes) = match &self.p384_point {
+            Some(point) => {
+                (UnparsedPublicKey::new(&ECDSA_P384_SHA384_FIXED, &point[..]), P384_SIGNATURE_BYTES)
+            }
+            None => (UnparsedPublicKey::new(&ED25519, &self.tag_key[..]), ED25519_SIGNATURE_BYTES),
+        };
+        let (claims, signature) = signed.split_at(signed.len().checked_sub(signature_bytes)?);
+        key.verify(claims, signature).is_ok().then_some(claims)
+    }
+}
+
+impl fmt::Display for VerifyingKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&hex(&self.tag_key))?;
+        let mut words = self.p384_point.iter().flat_map(|point| point[1..].chunks(WORD_BYTES));
+        words.try_for_each(|word| write!(f, " {}", hex(word)))
     }
 }
 
 /// Returns the id of a token without verifying its signature. `None` if the token is malformed.
 pub fn unverified_token_id(token: &str) -> Option<CredentialId> {
     let bytes = URL_SAFE_NO_PAD.decode(token.strip_prefix(TOKEN_PREFIX)?).ok()?;
-    let (claims, _) = bytes.split_last_chunk::<{ SIGNATURE_BYTES + 8 }>()?;
+    let (claims, _) = bytes.split_last_chunk::<{ ED25519_SIGNATURE_BYTES + 8 }>()?;
     let id = claims.get(2..)?.first_chunk()?;
     Some(CredentialId::Token(u64::from_le_bytes(*id)))
 }
@@ -133,19 +228,24 @@ fn keyed_hash_of_token(key: &[u8; 32], signed: &[u8]) -> u64 {
 /// Verifies the signatures of tokens. Does not check expiry or revocation.
 pub struct TokenVerifier {
     /// The trusted public keys. There are two during a rotation of the signing key.
-    keys: Vec<[u8; 32]>,
+    keys: Vec<VerifyingKey>,
     /// Verified tokens, keyed by their hash so that lookup timing reveals nothing about other tokens.
     cache: Mutex<LruCache<[u8; 32], Arc<User>>>,
 }
 
 impl TokenVerifier {
-    /// Creates a verifier that trusts these Ed25519 public keys.
-    pub fn new(keys: Vec<[u8; 32]>) -> Self {
+    /// Creates a verifier that trusts these keys.
+    pub fn new(keys: Vec<VerifyingKey>) -> Self {
         Self { keys, cache: Mutex::new(LruCache::new(CACHED_TOKENS_MAX)) }
     }
 
-    pub(crate) fn trusts_public_key(&self, key: &[u8; 32]) -> bool {
-        self.keys.contains(key)
+    /// True if the key that has verified a user's token is still trusted.
+    pub(crate) fn trusts_public_key(&self, signer: &[u8; 32]) -> bool {
+        self.keys.iter().any(|key| key.tag_key == *signer)
+    }
+
+    pub(crate) fn has_weak_key(&self) -> bool {
+        self.keys.iter().any(VerifyingKey::is_weak)
     }
 
     /// Returns the user of a token. `None` if it is malformed, forged, or of another cluster.
@@ -169,10 +269,8 @@ impl TokenVerifier {
         let key = self
             .keys
             .iter()
-            .find(|key| keyed_hash_of_token(key, signed) == u64::from_le_bytes(*given))?;
-        let (claims, signature) = signed.split_last_chunk::<SIGNATURE_BYTES>()?;
-        let public = UnparsedPublicKey::new(&ED25519, key);
-        public.verify(claims, signature).ok()?;
+            .find(|key| keyed_hash_of_token(&key.tag_key, signed) == u64::from_le_bytes(*given))?;
+        let claims = key.verified_claims(signed)?;
         let (&[role, scoped], rest) = claims.split_first_chunk::<2>()?;
         let (id, rest) = rest.split_first_chunk()?;
         let (expires, name) = rest.split_first_chunk()?;
@@ -184,7 +282,7 @@ impl TokenVerifier {
                 scoped: scoped != 0,
                 credential: CredentialId::Token(u64::from_le_bytes(*id)),
             },
-            auth_method: AuthMethod::Token { signer: *key },
+            auth_method: AuthMethod::Token { signer: key.tag_key },
             expires: Some(u64::from_le_bytes(*expires)).filter(|end| *end != NO_EXPIRY),
         })
     }
@@ -193,49 +291,68 @@ impl TokenVerifier {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::files::{read_key_file, write_durably};
 
     const SHOP_CLAIMS: Claims<'_> =
         Claims { name: "shop", role: Role::Write, scoped: true, expires: Some(100) };
 
-    fn keys(seed: u8) -> (SigningKey, TokenVerifier) {
-        let key = SigningKey::from_seed([seed; 32]);
-        let verifier = TokenVerifier::new(vec![key.public_key()]);
-        (key, verifier)
+    /// Returns a P-384 and an Ed25519 key, and a verifier for both. All have been stored in files.
+    fn keys(seed: u8) -> ([SigningKey; 2], TokenVerifier) {
+        let dir = tempfile::tempdir().unwrap();
+        let store = |text: String| {
+            let path = dir.path().join("key");
+            write_durably(&path, text.as_bytes(), 0o600).unwrap();
+            path
+        };
+        let keys = [SigningKey::generate().unwrap().to_key_file_text(), hex(&[seed; 32])]
+            .map(|text| SigningKey::read(&store(text)).unwrap());
+        let text =
+            format!("{}\n{}\n{}\n", hex(&[1; 32]), keys[0].public_key(), keys[1].public_key());
+        assert!(text.split_whitespace().all(|word| word.len() == 64), "0.6.0 can read the file");
+        (keys, TokenVerifier::new(read_key_file(&store(text)).unwrap().token_keys))
     }
 
     #[test]
     fn token_round_trips_claims_and_has_unique_id() {
-        let (key, verifier) = keys(7);
-        let name = "n".repeat(quorate_ring::NAME_BYTES_MAX);
-        let claims = Claims { name: &name, ..SHOP_CLAIMS };
-        let token = key.issue_token(&claims).unwrap();
-        assert_ne!(token.id, key.issue_token(&claims).unwrap().id);
-        let user = verifier.verified_user(&token.text).unwrap();
-        let credential = token.id;
-        assert_eq!(user.principal, Principal { name, role: Role::Write, scoped: true, credential });
-        assert_eq!(user.expires, Some(100));
-        assert!(Arc::ptr_eq(&user, &verifier.verified_user(&token.text).unwrap()));
-        assert!(keys(8).1.verified_user(&token.text).is_none());
+        let (keys_of_cluster, verifier) = keys(7);
+        assert_eq!(keys_of_cluster.each_ref().map(|key| key.public_key().is_weak()), [false, true]);
+        for key in keys_of_cluster {
+            let name = "n".repeat(quorate_ring::NAME_BYTES_MAX);
+            let claims = Claims { name: &name, ..SHOP_CLAIMS };
+            let token = key.issue_token(&claims).unwrap();
+            assert_ne!(token.id, key.issue_token(&claims).unwrap().id);
+            assert_eq!(unverified_token_id(&token.text), Some(token.id));
+            let user = verifier.verified_user(&token.text).unwrap();
+            let credential = token.id;
+            assert_eq!(
+                user.principal,
+                Principal { name, role: Role::Write, scoped: true, credential }
+            );
+            assert_eq!(user.expires, Some(100));
+            assert!(Arc::ptr_eq(&user, &verifier.verified_user(&token.text).unwrap()));
+            assert!(keys(8).1.verified_user(&token.text).is_none());
+        }
     }
 
     #[test]
     fn token_cannot_be_forged_with_public_key() {
-        let (key, verifier) = keys(7);
-        let token = key.issue_token(&SHOP_CLAIMS).unwrap().text;
-        let mut signed = URL_SAFE_NO_PAD.decode(&token[TOKEN_PREFIX.len()..]).unwrap();
-        signed.truncate(signed.len() - size_of::<u64>());
-        assert!(verifier.verified_user(&encode_token_text(&key.public_key(), &signed)).is_some());
-        assert!(verifier.verified_user(&encode_token_text(&[0; 32], &signed)).is_none());
-        for at in 0..signed.len() {
-            let mut changed = signed.clone();
-            changed[at] ^= 1;
-            for forged in [&changed[..], &signed[..at]] {
-                assert!(
-                    verifier.verified_user(&encode_token_text(&key.public_key(), forged)).is_none(),
-                    "byte {at}"
-                );
+        let (keys, verifier) = keys(7);
+        for key in keys {
+            let token = key.issue_token(&SHOP_CLAIMS).unwrap().text;
+            let tag_key = key.public_key().tag_key;
+            let mut signed = URL_SAFE_NO_PAD.decode(&token[TOKEN_PREFIX.len()..]).unwrap();
+            signed.truncate(signed.len() - size_of::<u64>());
+            assert!(verifier.verified_user(&encode_token_text(&tag_key, &signed)).is_some());
+            assert!(verifier.verified_user(&encode_token_text(&[0; 32], &signed)).is_none());
+            for at in 0..signed.len() {
+                let mut changed = signed.clone();
+                changed[at] ^= 1;
+                for forged in [&changed[..], &signed[..at]] {
+                    let forged = encode_token_text(&tag_key, forged);
+                    assert!(verifier.verified_user(&forged).is_none(), "byte {at}");
+                }
             }
         }
-        assert_eq!(verifier.cache.lock().unwrap().len(), 1);
+        assert_eq!(verifier.cache.lock().unwrap().len(), 2);
     }
 }

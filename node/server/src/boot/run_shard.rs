@@ -5,7 +5,7 @@ use std::{net::UdpSocket, path::PathBuf, sync::Arc, time::Duration};
 use quinn::{Endpoint, Runtime as _};
 use quorate_wire::Hello;
 use tokio::{
-    sync::{Notify, Semaphore, mpsc, watch},
+    sync::{Notify, mpsc, watch},
     task::{JoinHandle, spawn_blocking},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -23,7 +23,7 @@ use crate::{
     net::{
         advertised_address::ClientFacingAddress,
         buffer_pools::BufferPools,
-        peer_link::{CONCURRENT_REDIALS_MAX, Link},
+        peer_link::{DialPacer, Link},
     },
     observe::{metrics::Metrics, recent_events::RecentEvents},
     os::{clock::Clock, postponable_timer::QuicRuntime},
@@ -234,9 +234,9 @@ async fn run_peer_links(
     endpoint: Endpoint,
     shared: NodeWideState,
 ) {
-    let redials = Arc::new(Semaphore::new(CONCURRENT_REDIALS_MAX));
+    let pacer = Arc::new(DialPacer::new());
     while let Some(link) = links.recv().await {
-        let redials = redials.clone();
+        let pacer = pacer.clone();
         let joiner = joiner.clone();
         let endpoint = endpoint.clone();
         let ended = shared.ended.clone();
@@ -249,7 +249,7 @@ async fn run_peer_links(
                 () = ended.cancelled() => {}
                 () = link.wait_until_replaced() => {}
                 () = host.stop_if_rejected_as_clone(&link) => {}
-                () = link.maintain_connection(endpoint, &redials, make_hello, |peer| {
+                () = link.maintain_connection(endpoint, &pacer, make_hello, |peer| {
                     host.check_expiry_and_revocation(peer)
                 }) => {}
                 () = joiner.fetch_config_on_removal(&host, &link) => {}

@@ -1,5 +1,7 @@
 //! Reads the files of a node besides its data: configuration, certificate and keys.
 
+mod packaged_data_dir;
+
 use std::{
     fs::{self, File},
     io::{self, Write as _},
@@ -17,6 +19,7 @@ use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use tokio_rustls::TlsAcceptor;
 
 use super::{FrontendTlsFiles, NodeConfig, ParseError, error::ServeError};
+use crate::access::bearer_token::VerifyingKey;
 
 const KEY_BYTES: usize = 32;
 
@@ -49,7 +52,11 @@ pub fn read_config(path: &Path) -> Result<NodeConfig, ConfigFileError> {
     let parsed = NodeConfig::parse(&text, dir)
         .map_err(|source| ConfigFileError::Parse { path: path.to_owned(), source });
     let file = Some(path.to_owned());
-    parsed.map(|config| NodeConfig { file, ..config })
+    parsed.map(|config| NodeConfig {
+        file,
+        data_dir: packaged_data_dir::resolve(&config.data_dir),
+        ..config
+    })
 }
 
 /// Reads the certificate and key, and checks that they belong to this node.
@@ -109,26 +116,40 @@ fn read_tls_acceptor(
     Ok((Arc::new(tls).into(), FrontendCertificate { der, setting }))
 }
 
-/// The content of `cluster.key` or `token.key`.
+/// The content of `cluster.key`.
 pub(crate) struct KeyFile {
     /// The secret on the file's first line.
     pub(crate) secret: [u8; KEY_BYTES],
-    /// The other lines of `cluster.key`: the public keys that check tokens.
-    pub(crate) token_keys: Vec<[u8; KEY_BYTES]>,
+    /// The other lines: the keys that check tokens.
+    pub(crate) token_keys: Vec<VerifyingKey>,
 }
 
-/// Reads lines of 64 hex digits from a private file.
+/// Reads `cluster.key`, whose lines consist of words of 64 hex digits.
 pub(crate) fn read_key_file(path: &Path) -> Result<KeyFile, ServeError> {
+    let decode = |word: &str| HEXLOWER_PERMISSIVE.decode(word.as_bytes()).ok()?.try_into().ok();
+    let parse = |text: &str| {
+        let text = text.trim_start();
+        let (secret, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
+        let lines = rest.lines().filter(|line| !line.trim().is_empty());
+        let keys = lines.map(|line| {
+            let words: Vec<_> = line.split_whitespace().map(decode).collect::<Option<_>>()?;
+            VerifyingKey::from_words(&words)
+        });
+        Some(KeyFile { secret: decode(secret)?, token_keys: keys.collect::<Option<_>>()? })
+    };
+    parse_private_file(path, parse, "it does not hold 64 hex digits, followed by one key per line")
+}
+
+/// Reads a file that only its owner may access. `complaint` is the error if `parse` fails.
+pub(crate) fn parse_private_file<T>(
+    path: &Path,
+    parse: impl FnOnce(&str) -> Option<T>,
+    complaint: &str,
+) -> Result<T, ServeError> {
     let io = |source| ServeError::io(path, source);
     check_file_is_private(path)?;
     let text = fs::read_to_string(path).map_err(io)?;
-    let decode = |line: &str| HEXLOWER_PERMISSIVE.decode(line.as_bytes()).ok()?.try_into().ok();
-    let lines: Option<Vec<[u8; KEY_BYTES]>> = text.split_whitespace().map(decode).collect();
-    let Some((&secret, token_keys)) = lines.as_deref().and_then(<[_]>::split_first) else {
-        let text = "it does not hold 64 hex digits";
-        return Err(io(io::Error::new(io::ErrorKind::InvalidData, text)));
-    };
-    Ok(KeyFile { secret, token_keys: token_keys.to_vec() })
+    parse(&text).ok_or_else(|| io(io::Error::new(io::ErrorKind::InvalidData, complaint)))
 }
 
 fn check_file_is_private(path: &Path) -> Result<(), ServeError> {

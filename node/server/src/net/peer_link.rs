@@ -12,8 +12,8 @@
 //! in front of a recreated container keeps sending this node's packets to the old container for as long as
 //! they keep coming, but the way back to the peer's own connection always works.
 //!
-//! Only a few failed links redial concurrently. On an overloaded machine, simultaneous handshakes would all
-//! time out again, and sustain the overload indefinitely.
+//! Links take turns to dial. On an overloaded machine, simultaneous handshakes would all time out, be
+//! repeated, and sustain the overload indefinitely.
 
 use std::{
     net::SocketAddr,
@@ -35,7 +35,7 @@ use quorate_runtime::message::{Message, TrafficClass, batch, wire};
 use quorate_wire::{ConnectCause, Hello, PeerHello};
 use tokio::{
     sync::{Notify, Semaphore, watch},
-    time::sleep,
+    time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -61,7 +61,11 @@ const BULK_STREAM_THRESHOLD_BYTES: usize = 128 << 10;
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// How many links of a node may redial concurrently after a handshake timeout.
-pub(crate) const CONCURRENT_REDIALS_MAX: usize = 4;
+const CONCURRENT_REDIALS_MAX: usize = 4;
+/// How many links of a node may have their turn to dial at the same time.
+const DIAL_TURNS_MAX: usize = 8;
+/// A slower dial continues outside its turn, so that silent or distant peers delay the others only briefly.
+const DIAL_TURN: Duration = Duration::from_millis(100);
 /// A connection is closed after one to two of these intervals without a message.
 const IDLE_DISCONNECT_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a connection error is reported. It must expire, because an unused link never reconnects.
@@ -106,6 +110,34 @@ pub(crate) struct Link {
     duplicate_notice: watch::Sender<String>,
     /// Cancelled when a newer outgoing connection to the same peer replaces this one.
     replaced: CancellationToken,
+}
+
+/// Paces the dials of all links of a node.
+#[derive(Debug)]
+pub(crate) struct DialPacer {
+    turns: Semaphore,
+    /// Held for the whole of a dial that follows a timeout.
+    redials: Semaphore,
+}
+
+impl DialPacer {
+    pub(crate) const fn new() -> Self {
+        Self {
+            turns: Semaphore::const_new(DIAL_TURNS_MAX),
+            redials: Semaphore::const_new(CONCURRENT_REDIALS_MAX),
+        }
+    }
+
+    /// Waits for a turn, and then runs `dial`.
+    async fn run_in_turn<T>(&self, mut dial: impl Future<Output = T> + Unpin) -> T {
+        let turn = self.turns.acquire().await;
+        let in_time = timeout(DIAL_TURN, &mut dial).await;
+        drop(turn);
+        match in_time {
+            Ok(dialled) => dialled,
+            Err(_) => dial.await,
+        }
+    }
 }
 
 /// Why an attempt to connect failed.
@@ -386,12 +418,11 @@ impl Link {
     }
 
     /// Keeps the link connected while it is used, and `check` accepts the peer's certificate. Never returns;
-    /// drop the future when the node stops. All links share `redials`, which has [`CONCURRENT_REDIALS_MAX`]
-    /// permits.
+    /// drop the future when the node stops. All links share `pacer`.
     pub(crate) async fn maintain_connection(
         &self,
         endpoint: Endpoint,
-        redials: &Semaphore,
+        pacer: &DialPacer,
         make_hello: impl Fn(&str) -> PeerHello,
         check: impl Fn(&User) -> Result<(), BadCredential>,
     ) {
@@ -405,18 +436,18 @@ impl Link {
             let permit = tokio::select! {
                 biased;
                 () = self.peer_connected.notified(), if has_timed_out => None,
-                permit = redials.acquire(), if has_timed_out => permit.ok(),
+                permit = pacer.redials.acquire(), if has_timed_out => permit.ok(),
                 else => None,
             };
-            let began = Instant::now();
-            let dialled = self.dial(&endpoint, make_hello(&self.name)).await.and_then(
-                |(connection, control)| {
-                    let peer = Arc::new(User::from_connection(&connection)?);
-                    *self.peer.lock().unwrap_or_else(PoisonError::into_inner) = Some(peer.clone());
-                    check(&peer)?;
-                    Ok((connection, control, peer))
-                },
-            );
+            let dial =
+                async { (Instant::now(), self.dial(&endpoint, make_hello(&self.name)).await) };
+            let (began, dialled) = pacer.run_in_turn(Box::pin(dial)).await;
+            let dialled = dialled.and_then(|(connection, control)| {
+                let peer = Arc::new(User::from_connection(&connection)?);
+                *self.peer.lock().unwrap_or_else(PoisonError::into_inner) = Some(peer.clone());
+                check(&peer)?;
+                Ok((connection, control, peer))
+            });
             drop(permit);
             has_timed_out = dialled.is_err() && DISCONNECTED_QUEUE_TIMEOUT <= began.elapsed();
             match dialled {
@@ -678,4 +709,32 @@ fn jitter(now: Instant) -> f64 {
     #[expect(clippy::cast_precision_loss, reason = "below a thousand")]
     let fraction = noise as f64 / 1_000.0;
     0.5 + fraction
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{cell::Cell, future::pending};
+
+    use futures_util::{FutureExt as _, future::join_all};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn dials_take_turns_and_silent_peers_block_nobody() {
+        let pacer = DialPacer::new();
+        let started = Cell::new(0);
+        let silent = || async {
+            started.set(started.get() + 1);
+            pending::<()>().await;
+        };
+        let dials = (0..2 * DIAL_TURNS_MAX).map(|_| pacer.run_in_turn(Box::pin(silent())));
+        let mut dials = join_all(dials);
+        assert!((&mut dials).now_or_never().is_none());
+        assert_eq!(started.get(), DIAL_TURNS_MAX);
+        tokio::select! {
+            _ = dials => unreachable!("the peers are silent"),
+            () = pacer.run_in_turn(Box::pin(async {})) => {}
+        }
+        assert!(started.get() > DIAL_TURNS_MAX);
+    }
 }

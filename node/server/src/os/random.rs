@@ -1,11 +1,9 @@
 //! Random bytes of the system, for ids and seeds.
 
-use quorate_client::transport::crypto_provider;
-
 use crate::config::error::ServeError;
 
 pub(crate) fn random<const N: usize>() -> Result<[u8; N], ServeError> {
     let mut bytes = [0; N];
-    crypto_provider().secure_random.fill(&mut bytes).map_err(|_| ServeError::NoRandomness)?;
+    getrandom::fill(&mut bytes).map_err(|_| ServeError::NoRandomness)?;
     Ok(bytes)
 }

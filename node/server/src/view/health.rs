@@ -2,10 +2,12 @@
 
 use std::time::UNIX_EPOCH;
 
-use quorate_ring::Phase;
+use quorate_client::tls::{Credentials, Identity};
+use quorate_ring::{ClusterVersion, Phase};
 use quorate_wire::{ConditionKind, NodeCondition, RingStatus, TransferRow};
 
 use super::text_formats::format_size;
+use crate::access::bearer_token::TokenVerifier;
 
 /// How many days before its expiry a certificate causes a condition.
 const EXPIRY_WARNING_DAYS: u64 = 30;
@@ -20,7 +22,10 @@ pub(crate) const DISK_SPACE_ADVICE: &str =
 pub(crate) const fn is_informational(kind: ConditionKind) -> bool {
     matches!(
         kind,
-        ConditionKind::NotAdmitted | ConditionKind::LeftRing | ConditionKind::LockSaturated
+        ConditionKind::NotAdmitted
+            | ConditionKind::LeftRing
+            | ConditionKind::LockSaturated
+            | ConditionKind::WeakKey
     )
 }
 
@@ -51,6 +56,49 @@ pub(crate) fn certificate_expiry_warning(
     };
     let message = format!("{subject} {when}: {remedy}, then send the node SIGHUP");
     Some(NodeCondition::warning(kind, message))
+}
+
+/// Names the keys that are weaker than P-384, and the command that begins to replace them. `None` if there
+/// are none. `certificates` has the owner of each certificate, with the algorithm of its key if that is weak.
+pub fn key_replacement_advice(
+    ca_dir: &str,
+    certificates: &[(String, Option<&str>)],
+    is_token_key_weak: bool,
+) -> Option<String> {
+    let weak = certificates.iter().filter_map(|(owner, algorithm)| Some((owner, (*algorithm)?)));
+    let mut keys: Vec<String> =
+        weak.map(|(owner, algorithm)| format!("the {algorithm} key of {owner}")).collect();
+    let mut option = "";
+    if is_token_key_weak {
+        keys.push("the Ed25519 key that signs tokens".to_owned());
+        option = " --tokens";
+    }
+    (!keys.is_empty()).then(|| {
+        format!(
+            "weaker than P-384, and due for replacement: {}. When no upgrade is in progress, begin with: \
+             quorate tls rotate trust{option} --ca {ca_dir} NODE_AND_CLIENT_DIRS",
+            keys.join(", ")
+        )
+    })
+}
+
+/// Returns the condition of node `name` if it uses keys that should be replaced, and no rotation is doing so.
+pub(crate) fn weak_key_condition(
+    name: &str,
+    credentials: &Credentials,
+    tokens: &TokenVerifier,
+    version: ClusterVersion,
+) -> Option<NodeCondition> {
+    if credentials.trusted_issuers().len() > 1 {
+        return None;
+    }
+    let own = credentials.chain().first().and_then(Identity::weak_key_algorithm);
+    let certificates =
+        [("the CA".to_owned(), credentials.weak_ca_algorithm()), (name.to_owned(), own)];
+    // Before that version, the cluster may have nodes that verify only Ed25519 tokens.
+    let is_token_key_weak = version >= ClusterVersion::V5 && tokens.has_weak_key();
+    let message = key_replacement_advice("CA_DIR", &certificates, is_token_key_weak)?;
+    Some(NodeCondition::warning(ConditionKind::WeakKey, message))
 }
 
 /// Joins the names of the nodes whose transfer row satisfies `matches`. `None` if there are none.

@@ -202,10 +202,12 @@ fn summary_tables(report: &ClusterReport) -> Vec<String> {
 fn status_lines(report: &ClusterReport, health: &ClusterHealth, detail: Detail) -> Vec<String> {
     let (status, nodes) = (&report.by_shard, &report.nodes);
     let is_summary = detail == Detail::Brief && nodes.len() > summary::NODE_ROWS_MAX;
-    let shorten = |lines: Vec<(&str, String)>| {
+    let shorten = |mut lines: Vec<(&str, String)>| {
         if is_summary {
             summary::merge_similar_lines(lines)
         } else {
+            // All nodes report the same weak key of their CA.
+            lines.dedup_by(|one, other| one.1 == other.1);
             lines.into_iter().map(|(_, line)| line).collect()
         }
     };

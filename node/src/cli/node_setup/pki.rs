@@ -9,21 +9,24 @@ use std::{
     fs::{self, OpenOptions},
     io::{self, Write as _},
     net::IpAddr,
-    os::unix::fs::OpenOptionsExt as _,
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, chown},
     path::{Path, PathBuf},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use quorate_client::tls::{Identity, Role};
+use quorate_client::tls::{Identity, Role, has_private_permissions};
 use quorate_runtime::message;
 use quorate_server::{
     access::bearer_token::{Claims, IssuedToken, SigningKey},
-    view::text_formats::{hex, rfc3339},
+    view::{
+        health::key_replacement_advice,
+        text_formats::{hex, rfc3339},
+    },
 };
 use quorate_wire::ErrorCode;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PublicKeyData as _, SanType, date_time_ymd,
+    KeyUsagePurpose, PKCS_ECDSA_P384_SHA384, PublicKeyData as _, SanType, date_time_ymd,
 };
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use serde_json::json;
@@ -52,7 +55,7 @@ pub(crate) struct CredentialUserArgs {
     /// Name of the user; defaults to the name of the role.
     #[arg(long)]
     name: Option<String>,
-    /// Allow access only to the buckets granted to this user with `quorate access grant`.
+    /// Reach no bucket until the user has a grant. A user with a grant is confined to it even without this.
     #[arg(long, requires = "name")]
     pub(super) scoped: bool,
 }
@@ -167,6 +170,8 @@ pub(super) struct IssuedCert {
     /// The common name of the CA that signed the certificate.
     pub(super) issuer: String,
     pub(super) hosts: Vec<String>,
+    /// The algorithm of the key, if it should be replaced.
+    weak_algorithm: Option<&'static str>,
     key: KeyPair,
 }
 
@@ -189,6 +194,7 @@ impl IssuedCert {
             identity: Identity::of(&der).map_err(|error| bad(&error))?,
             issuer: common_name(parsed.issuer()),
             hosts: subject_alt_names(&parsed),
+            weak_algorithm: Identity::weak_key_algorithm(&der),
             key: read_private_key(&path.with_extension("key"))?,
         })
     }
@@ -200,6 +206,11 @@ pub(super) fn read_private_key(file: &Path) -> Result<KeyPair, Failure> {
     KeyPair::from_pem(&text).map_err(|error| bad(&error))
 }
 
+/// Creates the private key of a CA, a node or a client.
+pub(super) fn generate_key() -> Result<KeyPair, Failure> {
+    KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384).map_err(internal_error)
+}
+
 /// Creates a new CA.
 pub(crate) fn create_ca(
     out: &Path,
@@ -209,7 +220,7 @@ pub(crate) fn create_ca(
     let mut random = [0_u8; 48];
     fill_random(&mut random)?;
     let (id, secret) = random.split_at(16);
-    let key = KeyPair::generate().map_err(internal_error)?;
+    let key = generate_key()?;
     let (certificate, expires) =
         create_self_signed_ca(&format!("Quorate cluster {name}"), &key, expires)?;
     let files = vec!["cluster.toml", "ca.pem", "ca.key", TOKEN_SIGNING_KEY_FILE, "cluster.key"];
@@ -220,7 +231,7 @@ pub(crate) fn create_ca(
     write_new_file(&out.join("ca.key"), &key.serialize_pem(), 0o600)?;
     let signing = SigningKey::generate()?;
     write_new_file(&out.join(TOKEN_SIGNING_KEY_FILE), &signing.to_key_file_text(), 0o600)?;
-    let shared = format!("{}\n{}\n", hex(secret), hex(&signing.public_key()));
+    let shared = format!("{}\n{}\n", hex(secret), signing.public_key());
     write_new_file(&out.join("cluster.key"), &shared, 0o600)?;
     Ok(IssuedFiles { files, expires })
 }
@@ -356,7 +367,7 @@ pub(crate) fn issue_node_certificate(
 ) -> Result<IssuedFiles, Failure> {
     let authority = CertificateAuthority::read(ca)?;
     let identity = validated_identity(authority.cluster, Role::Node, name)?;
-    let key = KeyPair::generate().map_err(internal_error)?;
+    let key = generate_key()?;
     let (certificate, expires) = authority.issue_certificate(&identity, hosts, &key, expires)?;
     let files = vec!["ca.pem", "node.pem", "node.key", "cluster.key"];
     create_key_dir(out, &files)?;
@@ -396,7 +407,7 @@ pub(crate) fn issue_client_certificate(
         scoped: user.scoped,
         ..validated_identity(authority.cluster, role, user.user_name())?
     };
-    let key = KeyPair::generate().map_err(internal_error)?;
+    let key = generate_key()?;
     let (certificate, expires) = authority.issue_certificate(&identity, &[], &key, expires)?;
     let files = vec!["ca.pem", "client.pem", "client.key"];
     create_key_dir(out, &files)?;
@@ -406,7 +417,9 @@ pub(crate) fn issue_client_certificate(
     Ok(IssuedFiles { files, expires })
 }
 
-/// Renews the certificates in these directories, or the CA's own certificate if none is given.
+/// Renews the certificates in these directories, or the CA's own certificate if none is given. A
+/// certificate that gets another issuer also gets a new key, since the old one may be as weak or as exposed
+/// as that of the old CA.
 pub(super) fn renew_certificates(
     ca: &Path,
     dirs: &[PathBuf],
@@ -428,17 +441,57 @@ pub(super) fn renew_certificates(
     }
     for dir in dirs {
         let cert = authority.read_issued_certificate(dir)?;
+        let has_new_issuer = cert.issuer != authority.signer.subject;
+        let key = if has_new_issuer { generate_key()? } else { cert.key };
         let (certificate, expires) =
-            authority.issue_certificate(&cert.identity, &cert.hosts, &cert.key, expires)?;
+            authority.issue_certificate(&cert.identity, &cert.hosts, &key, expires)?;
+        let mut files = vec!["ca.pem", cert.file];
+        // The key comes first: after an interruption, the old issuer makes the next run replace both files.
+        if has_new_issuer {
+            let file = if cert.file == "node.pem" { "node.key" } else { "client.key" };
+            replace_private_file(&dir.join(file), &key.serialize_pem())?;
+            files.push(file);
+        }
         replace_file(&dir.join("ca.pem"), authority.trusted_ca_pem().as_bytes(), 0o644)?;
         replace_file(&dir.join(cert.file), certificate.as_bytes(), 0o644)?;
-        let mut files = vec!["ca.pem", cert.file];
         let secret = dir.join("cluster.key");
         if fs::read_to_string(&secret).is_ok_and(|old| old != authority.secret) {
-            replace_file(&secret, authority.secret.as_bytes(), 0o600)?;
+            replace_private_file(&secret, &authority.secret)?;
             files.push("cluster.key");
         }
         IssuedFiles { files, expires }.print(dir, format)?;
+    }
+    Ok(())
+}
+
+/// Replaces a private file. Root keeps its owner and mode, or the node could no longer read it.
+fn replace_private_file(path: &Path, text: &str) -> Result<(), Failure> {
+    let old = fs::metadata(path)?;
+    replace_file(path, text.as_bytes(), 0o600)?;
+    if fs::metadata(path)?.uid() == 0 && has_private_permissions(old.mode(), old.uid()) {
+        chown(path, Some(old.uid()), Some(old.gid()))?;
+        fs::set_permissions(path, old.permissions())?;
+    }
+    Ok(())
+}
+
+/// Names the keys of the CA and in `dirs` that should be replaced, unless a rotation is in progress.
+pub(super) fn warn_about_weak_keys(ca: &Path, dirs: &[PathBuf]) -> Result<(), Failure> {
+    let authority = CertificateAuthority::read(ca)?;
+    if authority.other_anchor.is_some() {
+        return Ok(());
+    }
+    let mut certificates =
+        vec![("the CA".to_owned(), Identity::weak_key_algorithm(&authority.signer.der))];
+    for dir in dirs {
+        certificates.push((dir.display().to_string(), IssuedCert::read(dir)?.weak_algorithm));
+    }
+    // The key that signs tokens may be kept elsewhere.
+    let token_key = SigningKey::read(&ca.join(TOKEN_SIGNING_KEY_FILE));
+    let is_token_key_weak = token_key.is_ok_and(|key| key.public_key().is_weak());
+    let ca = ca.display().to_string();
+    if let Some(advice) = key_replacement_advice(&ca, &certificates, is_token_key_weak) {
+        print_to_stderr(&format!("warning: {advice}"));
     }
     Ok(())
 }
@@ -533,7 +586,7 @@ pub(super) fn fill_random(bytes: &mut [u8]) -> Result<(), Failure> {
     Ok(fs::File::open("/dev/urandom")?.read_exact(bytes)?)
 }
 
-pub(super) fn internal_error(error: rcgen::Error) -> Failure {
+fn internal_error(error: rcgen::Error) -> Failure {
     Failure::new(ErrorCode::Internal, error.to_string())
 }
 

@@ -1,4 +1,4 @@
-//! `quorate tls rotate`: replaces the CA of a running cluster.
+//! `quorate tls rotate`: replaces the CA of a running cluster, and the keys of its nodes and clients.
 //!
 //! All nodes and clients first trust the new CA, then switch to certificates from it, and only then stop
 //! trusting the old CA. Any two parties therefore accept each other while they are at most one step apart.
@@ -22,7 +22,6 @@ use quorate_server::{
     access::bearer_token::SigningKey,
     view::text_formats::{hex, parse_duration},
 };
-use rcgen::KeyPair;
 
 use super::pki::{self, CertificateAuthority, TrustedCaCertificate};
 use crate::cli::{
@@ -46,10 +45,11 @@ pub(crate) enum RotateCommand {
         #[command(flatten)]
         holders: RotationArgs,
         /// Also replace the key that signs tokens. Existing tokens stop working at step 3.
+        /// Finalize an upgrade first: nodes of release 0.6.0 reject the new tokens.
         #[arg(long)]
         tokens: bool,
     },
-    /// Step 2: sign the certificates with the new CA.
+    /// Step 2: give the nodes and clients new keys, and certificates from the new CA.
     #[command(after_help = examples(&["tls rotate sign --ca pki n1/tls n2/tls n3/tls client"]))]
     Sign(RotationArgs),
     /// Step 3: stop trusting the old CA.
@@ -102,7 +102,7 @@ impl RotateCommand {
         };
         pki::renew_certificates(&holders.ca, &holders.dirs, holders.expires, format)?;
         print_to_stderr(&format!("now {COPY_AND_RELOAD_ADVICE}{then}"));
-        Ok(())
+        pki::warn_about_weak_keys(&holders.ca, &holders.dirs)
     }
 }
 
@@ -121,7 +121,7 @@ impl RotationArgs {
             // A `next.key` without a certificate is left over from an interrupted run, and safe to replace.
             (None, _) => {}
         }
-        let key = KeyPair::generate().map_err(pki::internal_error)?;
+        let key = pki::generate_key()?;
         // Give the new CA a unique name, because some TLS libraries distinguish CAs only by name.
         let mut suffix = [0; 4];
         pki::fill_random(&mut suffix)?;
@@ -194,7 +194,7 @@ fn missing_step_error(why: &str, step: &str) -> Failure {
 /// Returns the lines of `cluster.key`. The first is the secret that authenticates causal contexts, and never
 /// changes. The others are the public keys that verify access tokens, the newest last.
 fn cluster_key_lines(authority: &CertificateAuthority) -> Vec<&str> {
-    authority.secret.split_whitespace().collect()
+    authority.secret.lines().filter(|line| !line.trim().is_empty()).collect()
 }
 
 fn write_cluster_key_file(ca: &Path, lines: &[&str]) -> Result<(), Failure> {
@@ -215,7 +215,7 @@ fn rotate_token_signing_key(ca: &Path, authority: &CertificateAuthority) -> Resu
         signing.to_key_file_text().as_bytes(),
         0o600,
     )?;
-    let public = hex(&signing.public_key());
+    let public = signing.public_key().to_string();
     lines.push(&public);
     write_cluster_key_file(ca, &lines)
 }

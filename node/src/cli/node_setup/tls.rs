@@ -12,11 +12,12 @@ use super::{
     kubernetes_secret::SecretArgs,
     pki::{
         CredentialUserArgs, create_ca, issue_client_certificate, issue_node_certificate,
-        issue_token, renew_certificates,
+        issue_token, renew_certificates, warn_about_weak_keys,
     },
     rotate_ca::RotateCommand,
 };
 use crate::cli::{
+    cluster::access::issued_credentials::record_and_describe,
     failure::Failure,
     help_examples::examples,
     terminal::output::{OutputFormat, print_line, print_to_stderr},
@@ -77,7 +78,8 @@ pub(crate) enum TlsCommand {
     },
     /// Renew certificates: same name, same key, later expiry.
     ///
-    /// Afterwards send SIGHUP to the node, so that it reads its certificate again.
+    /// Afterwards send SIGHUP to the node, so that it reads its certificate again. A certificate from an
+    /// earlier CA also gets a new key. Keys that `tls rotate` should replace are named.
     #[command(after_help = examples(&["tls renew --ca pki n1", "tls renew --ca pki"]))]
     Renew {
         /// Directory of the certificate authority.
@@ -91,7 +93,7 @@ pub(crate) enum TlsCommand {
         #[arg(long, value_parser = parse_duration)]
         expires: Option<Duration>,
     },
-    /// Replace the CA in three steps, without downtime.
+    /// Replace the CA and the keys of nodes and clients in three steps, without downtime.
     ///
     /// After each step, copy the directories to their nodes and clients, send SIGHUP to every node,
     /// and restart every client. Only then run the next step.
@@ -131,10 +133,12 @@ impl TlsCommand {
             }
             Self::Client { ca, user, out, expires } => {
                 let issued = issue_client_certificate(&ca, &user, &out, expires)?;
+                record_and_describe(user.user_name(), user.scoped, None);
                 (out, issued)
             }
             Self::Renew { ca, dirs, expires } => {
-                return renew_certificates(&ca, &dirs, expires, format);
+                renew_certificates(&ca, &dirs, expires, format)?;
+                return warn_about_weak_keys(&ca, &dirs);
             }
             Self::Rotate(step) => return step.run(format),
             Self::Secret(secret) => return secret.run(),
@@ -146,6 +150,9 @@ impl TlsCommand {
                     .transpose()
                     .map_err(|_| Failure::usage("the system clock is set to before 1970"))?;
                 let token = issue_token(&ca, &user, until.map(|until| until.as_secs()))?;
+                record_and_describe(user.user_name(), user.scoped, Some(token.id));
+                // Without the other files of the CA, there is nothing to rotate here.
+                let _ = warn_about_weak_keys(&ca, &[]);
                 return match format {
                     OutputFormat::Json => {
                         let json = json!({
