@@ -11,6 +11,7 @@ use quorate_sim::{
         admin::{NodeChange, commit},
     },
 };
+use quorate_wire::{ErrorCode, RingRequest, StagedChange};
 
 const KEY: u32 = 0;
 
@@ -220,4 +221,34 @@ fn restart_does_not_revive_removed_initial_member() {
     for observer in [0, 1] {
         assert!(members(&cluster, observer).iter().all(|member| member.id != dead));
     }
+}
+
+#[test]
+fn node_that_responds_cannot_be_removed_as_dead() {
+    let mut cluster = TestCluster::new(65);
+    let before = cluster.config();
+    let assert_rejected = |cluster: &mut TestCluster, by, request| {
+        let error = cluster.ring_request(by, request).unwrap_err().expect("a response");
+        assert_eq!(error.code, ErrorCode::Conflict);
+        assert!(error.message.contains("quorate ring stage leave n5"), "{error:?}");
+    };
+    // The second of these nodes reaches n5 only indirectly, and the third is n5 itself.
+    cluster.world.network.set_cut(1, 4, true);
+    cluster.wait(15_000);
+    for by in [0, 1, 4] {
+        let node = "n5".to_owned();
+        assert_rejected(&mut cluster, by, RingRequest::Stage(StagedChange::Remove { node }));
+    }
+    assert!(cluster.ring_request(0, RingRequest::Transfers).unwrap().staged.is_empty());
+    cluster.world.network.set_cut(1, 4, false);
+
+    cluster.world.crash(4, None);
+    cluster.wait(15_000);
+    let digest = cluster.stage(0, &[(NodeChange::Remove, 4)]);
+    cluster.world.start(4);
+    cluster.wait(5_000);
+    for force in [None, Some("simulated".to_owned())] {
+        assert_rejected(&mut cluster, 0, RingRequest::Commit { digest: digest.clone(), force });
+    }
+    assert_eq!(cluster.config(), before);
 }

@@ -113,9 +113,18 @@ fn removed_node_is_ignored_until_staged_and_then_hands_off_records() {
         others.map(|process| process.disk.objects().expect("it is readable").len()).sum()
     };
 
-    // The removed node keeps running, as a stolen one would.
+    // The removed node keeps running, and is only cut off until the commit.
+    let set_cut = |cluster: &mut TestCluster, is_cut| {
+        for peer in 0..4 {
+            cluster.world.network.set_cut(peer, 4, is_cut);
+            cluster.world.network.set_cut(4, peer, is_cut);
+        }
+    };
+    set_cut(&mut cluster, true);
+    cluster.wait(15_000);
     let digest = cluster.stage(0, &[(NodeChange::Remove, 4)]);
     cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
+    set_cut(&mut cluster, false);
     let Some(Response::Ring(reply)) = cluster.request(0, Request::Ring, 1_000) else {
         panic!("no ring");
     };

@@ -197,6 +197,10 @@ impl Process {
         };
         let mut node = Node::new(options, self.clock.moment(now))
             .expect("a node starts on an intact directory");
+        // Faults begin before the cluster has formed, and may kill an initial member permanently.
+        for member in ring.nodes() {
+            node.bootstrap_without(member.id);
+        }
         node.init_known_members(&MembersKnownAtStartup {
             configured: known.to_vec(),
             stored: self.disk.synced(Table::Meta, META_MEMBERS_KEY),

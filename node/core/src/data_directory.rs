@@ -3,6 +3,7 @@
 //! directory.
 
 pub(crate) mod directory_state;
+mod formation;
 pub(crate) mod gc_epochs;
 pub(crate) mod peer_registration;
 pub(crate) mod quarantine_count;

@@ -285,6 +285,11 @@ impl Node {
         .then_some(requested)
     }
 
+    /// Lets a new cluster form without a response from the initial member `node`. Call it at startup.
+    pub fn bootstrap_without(&mut self, node: NodeId) {
+        self.components.directory.bootstrap_without(&self.shared.cluster, node);
+    }
+
     /// Sets this node's own address and the known nodes outside the ring. Call it at startup.
     pub fn init_known_members(&mut self, known: &MembersKnownAtStartup) {
         let SharedState { cluster, out, .. } = &mut self.shared;

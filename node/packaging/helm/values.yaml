@@ -56,6 +56,8 @@ plaintext: false
 fromSnapshot: false
 # The name of a running pod through which an initial member rejoins after losing its volume. See README.md.
 rejoinVia: ""
+# The names of lost initial members, without which a new cluster may form. Set this for one start only.
+bootstrapWithout: []
 # Set this for one start, to reject a claim that a pod belongs to an earlier cluster.
 keepCluster: false
 networkPolicy:

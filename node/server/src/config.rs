@@ -181,6 +181,10 @@ pub struct NodeConfig {
     /// setting, it would make a node that lost its data directory bootstrap a second cluster.
     #[serde(skip)]
     pub bootstrap: bool,
+    /// The lost initial members without which a new cluster may form. Only a command-line flag, like
+    /// `bootstrap`.
+    #[serde(skip)]
+    pub bootstrap_without: Vec<String>,
     /// Whether the data directories of all members were just restored from snapshots. Can be set only on the
     /// command line, because it suspends the detection of outdated directories.
     #[serde(skip)]
@@ -579,6 +583,24 @@ impl NodeConfig {
         }
     }
 
+    fn check_bootstrap_without(&self, problems: &mut Vec<String>) {
+        let names: Vec<_> = self.members.iter().map(|member| member.name.as_str()).collect();
+        for unknown in self.bootstrap_without.iter().filter(|name| !names.contains(&name.as_str()))
+        {
+            problems.push(format!(
+                "--bootstrap-without names {unknown:?}, but the initial members are {}",
+                names.join(", ")
+            ));
+        }
+        let lost = self.members.iter().filter(|it| self.bootstrap_without.contains(&it.name));
+        if 2 * lost.count() >= names.len() {
+            let text = "--bootstrap-without must leave a majority of the initial members. To \
+                 create a smaller cluster, delete the lost ones from [[members]] on every node, and \
+                 start the nodes with empty data directories and without node.joined";
+            problems.push(text.to_owned());
+        }
+    }
+
     fn check_members(&self, problems: &mut Vec<String>) {
         if self.members.is_empty() {
             return self.check_config_without_members(problems);
@@ -588,6 +610,7 @@ impl NodeConfig {
                  combined with --bootstrap";
             problems.push(text.to_owned());
         }
+        self.check_bootstrap_without(problems);
         let mut ids = BTreeSet::new();
         for member in &self.members {
             if let Err(error) = member.to_ring_member() {

@@ -47,7 +47,7 @@ def check_manifests():
     everything = [
         *[ZONES, "replicas=7", "founders=5", "redis=true", "separateMachines=false", "secretName=keys"],
         *["storage.className=ssd", "nodeSelector.disk=ssd", "podAnnotations.a=b", "allowedHosts={db}"],
-        *["httpOrigins={https://shop.example}", "shards=2"],
+        *["httpOrigins={https://shop.example}", "shards=2", "bootstrapWithout={orders-c-0}"],
     ]
     for version, values, sizes in [("1.25", [], [3]), ("1.35", everything, [3, 2, 2])]:
         output("helm", "lint", "--strict", CHART, *flags(values))
@@ -57,6 +57,8 @@ def check_manifests():
         sets = [each["spec"] for each in manifests if each["kind"] == "StatefulSet"]
         (budget,) = [each["spec"] for each in manifests if each["kind"] == "PodDisruptionBudget"]
         assert [spec["replicas"] for spec in sets] == sizes
+        args = sets[0]["template"]["spec"]["containers"][0]["args"]
+        assert ("--bootstrap-without=orders-c-0" in args) == bool(values)
         assert all(spec["updateStrategy"] == {"type": "OnDelete"} for spec in sets)
         (policy,) = policies(manifests)
         nodes, clients = policy["ingress"]

@@ -76,9 +76,17 @@ impl Operator {
     }
 
     fn start(&mut self, number: u16) {
+        self.start_with(number, &[]);
+    }
+
+    fn start_with(&mut self, number: u16, options: &[&str]) {
         let mut command = quorate_in(&self.path(&format!("cluster/n{number}")));
         let log = File::create(self.path(&format!("n{number}.log"))).unwrap();
-        command.args(words("serve --config node.toml")).stdin(Stdio::null()).stderr(log);
+        command
+            .args(words("serve --config node.toml"))
+            .args(options)
+            .stdin(Stdio::null())
+            .stderr(log);
         self.nodes.insert(number, command.spawn().unwrap());
     }
 
@@ -246,7 +254,7 @@ fn replacements_inherit_settings_and_departed_nodes_cause_no_warnings() {
         "top --once",
         "verify",
         "access list",
-        "access revoke x",
+        "access revoke x --yes",
     ] {
         wait_until(&format!("{command} warns about no former member"), || {
             let text = operator.try_run(&format!("quorate {command}"))?;
@@ -308,6 +316,49 @@ fn wiped_member_is_rebuilt_although_its_initial_members_were_edited() {
     (1..=2).for_each(|number| operator.start(number));
     let get = format!("quorate get default k --r 3 --pin --node {}", operator.ports.quic(3));
     operator.await_output(&get, "v");
+}
+
+#[test]
+fn reinstalled_majority_waits_for_the_initial_member_with_the_data() {
+    let mut operator = Operator::with_three_nodes();
+    operator.retry("quorate bucket create shop");
+    operator.retry("quorate put shop k tea --w 3");
+    (1..=3).for_each(|number| operator.kill(number));
+    for number in 1..=2 {
+        fs::remove_dir_all(operator.path(&format!("cluster/n{number}/data"))).unwrap();
+        fs::remove_file(operator.path(&format!("cluster/n{number}/node.joined"))).unwrap();
+        operator.start(number);
+    }
+    wait_until("n1 says how to proceed", || operator.log(1).contains("--bootstrap-without"));
+    operator.await_output("quorate cluster status", "n2 waits for n3:");
+    for line in ["get default k", "get shop k", "put default k 0 --if-absent", "bucket create b"] {
+        wait_until("the nodes name the missing member", || {
+            let error = operator.try_run(&format!("quorate {line}")).unwrap_err();
+            assert!(!error.contains("not found") && !error.contains("does not exist"), "{error}");
+            if error.contains("--bootstrap-without n3") { Ok(()) } else { Err(error) }
+        });
+    }
+
+    operator.start(3);
+    let get = format!("quorate get shop k --r 1 --pin --node {}", operator.ports.quic(1));
+    operator.await_output(&get, "tea");
+}
+
+#[test]
+fn cluster_can_be_bootstrapped_without_a_lost_member() {
+    let mut operator = Operator::new();
+    let hosts = [1, 2, 3].map(|number| operator.host(number)).join(" ");
+    let printed = operator.run(&format!("quorate init --partitions 16 {hosts}"));
+    operator.export = printed_command(&printed, "export ");
+    for (lost, why) in [("n9", "the initial members are n1, n2, n3"), ("n2,n3", "a majority")] {
+        operator.start_with(1, &["--bootstrap-without", lost]);
+        let log = operator.await_rejection(1);
+        assert!(log.contains(why), "{log}");
+    }
+    operator.start(1);
+    operator.start_with(2, &["--bootstrap-without", "n3"]);
+    operator.retry(&format!("quorate put default k v --pin --node {}", operator.ports.quic(1)));
+    operator.retry("quorate ring stage remove n3 --dead");
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! The state of this node's data directory: its registration with the members, and the quarantine of
 //! its records.
 //!
-//! The sibling modules `peer_registration`, `readiness`, `gc_epochs`, `stale_data_quarantine` and
-//! `quarantine_count` act on this state. A rebuild needs decisions of the members, so
+//! The sibling modules `peer_registration`, `formation`, `readiness`, `gc_epochs`, `stale_data_quarantine`
+//! and `quarantine_count` act on this state. A rebuild needs decisions of the members, so
 //! `rebalance::node_rebuild` carries it out.
 
 use std::{collections::BTreeSet, time::Duration};
@@ -111,6 +111,8 @@ pub(crate) struct PeerRegistration {
     pub(crate) stored_identity: Identity,
     /// Members that have confirmed to this process that its data directory is no copy or rollback.
     pub(crate) confirmed_by: BTreeSet<NodeId>,
+    /// The initial members for which a new cluster no longer waits; see `formation`.
+    pub(crate) agreed_to_form: BTreeSet<NodeId>,
     /// When this process last announced itself to each member. Used only in large clusters.
     pub(crate) announced_at: LiteMap<NodeId, Instant>,
     /// Members whose last response said that their copies count towards read quorums.
@@ -139,6 +141,7 @@ impl PeerRegistration {
             table_versions: (0, 0),
             stored_identity: identity,
             confirmed_by: BTreeSet::new(),
+            agreed_to_form: BTreeSet::new(),
             announced_at: LiteMap::new(),
             serving_reads: BTreeSet::new(),
             newest_epoch: RingEpoch::FIRST,

@@ -59,6 +59,9 @@ const GOSSIPED_ENTRIES_MAX: usize = 64;
 /// many.
 const ANNOUNCEMENTS_IN_FLIGHT_FLOOR: usize = 4;
 const MEMBERS_PER_PENDING_ANNOUNCE: usize = 25;
+/// The member that is first to propose a new cluster must hear from all others, while they need only a
+/// majority. It therefore allows this many times as many outstanding announcements.
+const FIRST_PROPOSER_ANNOUNCE_FACTOR: usize = 4;
 /// From this many zones on, a node's own zone does not vouch for its data directory.
 const INDEPENDENT_ZONES_MIN: usize = 3;
 
@@ -98,7 +101,12 @@ impl PeerRegistration {
 
     /// Reduces `missing` to the members to contact now. Each announcement costs two handshakes and a disk
     /// write, so when a large cluster starts, announcements are sent only as fast as responses arrive.
-    fn limit_announcements_in_flight(&mut self, cx: &mut Cx<'_>, missing: &mut Vec<NodeId>) {
+    fn limit_announcements_in_flight(
+        &mut self,
+        cx: &mut Cx<'_>,
+        missing: &mut Vec<NodeId>,
+        factor: usize,
+    ) {
         let now = cx.now.mono;
         self.announced_at.retain(|_, at| now < *at + ANNOUNCE_INTERVAL);
         let awaited = self.announced_at.keys().filter(|node| !self.confirmed_by.contains(node));
@@ -113,7 +121,7 @@ impl PeerRegistration {
         });
         let awaited_max = ANNOUNCEMENTS_IN_FLIGHT_FLOOR
             .max(cluster.config.voters.len() / MEMBERS_PER_PENDING_ANNOUNCE);
-        missing.truncate(awaited_max.saturating_sub(awaited));
+        missing.truncate((factor * awaited_max).saturating_sub(awaited));
         self.announced_at.extend(missing.iter().map(|node| (*node, now)));
     }
 }
@@ -156,7 +164,10 @@ impl DirectoryTrustState {
             }
         } else {
             if cx.cluster.is_too_large_for_all_to_all() {
-                self.registration.limit_announcements_in_flight(cx, &mut missing);
+                let forms_cluster = cx.cluster.config.voters[0].node == cx.cluster.me
+                    && self.awaits_initial_members(cx.cluster);
+                let factor = if forms_cluster { FIRST_PROPOSER_ANNOUNCE_FACTOR } else { 1 };
+                self.registration.limit_announcements_in_flight(cx, &mut missing, factor);
             }
             for node in missing {
                 self.announce_directory(cx, node);
@@ -354,6 +365,7 @@ impl DirectoryTrustState {
             DataDirCheckResult::Accepted => {}
         }
         self.registration.confirmed_by.insert(from);
+        self.record_member_epoch(cx.cluster, from, epoch);
         if counts {
             self.registration.serving_reads.insert(from);
         } else {

@@ -69,6 +69,7 @@ fn node_serves_once_majority_accepts_its_data_dir() {
 #[test]
 fn node_acknowledges_no_writes_until_peers_accept_its_data_dir() {
     let mut fixture = Fixture::with_data_dir_announce_verdict(3, None);
+    fixture.register_data_directories();
     assert!(!fixture.counts_toward_quorums());
     let key = fixture.find_owned_or_unowned_key(true);
     let put = fixture.put(&key, |write| write.w = Some(1));
@@ -210,6 +211,44 @@ fn node_is_not_ready_before_its_cluster_has_formed() {
     let mut fixture = Fixture::with_data_dir_announce_verdict(3, None);
     fixture.advance_ms(10_000);
     assert!(!fixture.node.state_view().is_ready());
+}
+
+/// Lets time pass, and returns true if the node has proposed a configuration.
+fn proposes_config(fixture: &mut Fixture) -> bool {
+    fixture.advance_ms(10_000);
+    let ballots = fixture.take_sent_messages(|message| {
+        matches!(message, Message::Ring { message: RingMessage::Prepare { .. }, .. }).then_some(())
+    });
+    !ballots.is_empty()
+}
+
+#[test]
+fn cluster_forms_only_once_every_initial_member_agrees() {
+    let agreements: [fn(&mut Fixture); 2] = [
+        |fixture| register(fixture, 3, true),
+        |fixture| fixture.node.bootstrap_without(node_id(3)),
+    ];
+    for agree in agreements {
+        let mut fixture = Fixture::with_data_dir_announce_verdict(3, None);
+        register(&mut fixture, 2, true);
+        let early = fixture.get("key", 1);
+        assert_eq!(fixture.error_code(early), "overloaded", "clients retry during a start");
+        assert!(!proposes_config(&mut fixture));
+        let late = fixture.get("key", 1);
+        assert_eq!(fixture.error_code(late), "unavailable");
+        agree(&mut fixture);
+        assert!(proposes_config(&mut fixture));
+    }
+}
+
+#[test]
+fn initial_member_with_a_cluster_does_not_agree_to_a_new_one() {
+    let mut fixture = Fixture::with_data_dir_announce_verdict(3, None);
+    fixture.peers_epoch = RingEpoch::new(7);
+    fixture.directory_verdict = Some(DataDirCheckResult::Accepted);
+    assert!(!proposes_config(&mut fixture));
+    let get = fixture.get("key", 1);
+    assert_eq!(fixture.error_code(get), "unavailable");
 }
 
 #[test]

@@ -27,7 +27,9 @@ use crate::{
         plan_reply::respond_with_plan,
         planner::{OperatorRequest, Planner},
         reports::{LiveVoterCount, ProgressReports},
-        staging::{RingChangeStaging, conflict_error, invalid_argument_error},
+        staging::{
+            RingChangeStaging, conflict_error, invalid_argument_error, running_dead_members,
+        },
         status::ring_status,
     },
 };
@@ -125,6 +127,7 @@ impl RingCommandHandler<'_> {
             );
             return Err(conflict_error(message));
         }
+        check_dead_nodes_are_down(cx, &plan)?;
         self.check_new_nodes_empty(cx, &plan)?;
         self.check_all_on_new_ring(cx, &plan)?;
         let changes = self.staging.staged_changes().changes().map(Change::to_cli_arguments);
@@ -267,6 +270,20 @@ impl RingCommandHandler<'_> {
             .with_advice(&advice)
             .with_cause(Cause::NoMajority))
     }
+}
+
+/// Fails if a node has returned since its removal as dead was staged.
+fn check_dead_nodes_are_down(cx: &Cx<'_>, plan: &ChangePlan) -> Result<(), ErrorBody> {
+    let running = cx.cluster.node_names(running_dead_members(cx.cluster, plan));
+    let Some(name) = running.first() else {
+        return Ok(());
+    };
+    Err(conflict_error(format!("{name} is up, so it cannot be removed as dead"))
+        .with_outcome_text("; nothing was changed")
+        .with_advice(&format!(
+            "To keep it: quorate ring unstage. To remove it and keep its data: quorate ring stage \
+             leave {name}"
+        )))
 }
 
 fn check_may_force_commit(

@@ -7,7 +7,7 @@ use std::{
 };
 
 use litemap::LiteMap;
-use quorate_gossip::{Instant, MemberState};
+use quorate_gossip::Instant;
 use quorate_model::{format_gate, storage::scan::StoreRange};
 use quorate_ring::{
     Change, ChangePlan, ClusterConfig, NodeId, Phase, Ring, SHARDS_MAX, Shard, ShardCount,
@@ -34,7 +34,7 @@ use crate::ring_changes::{
     plan_sizes::PlanSizes,
     plan_warnings::{PlanWarningInputs, describe_quorum_changes, describe_site_loss_impact},
     planner::PlanningResult,
-    staging::runs_shard,
+    staging::{running_dead_members, runs_shard},
     transfer::plan::ring_change_participants,
 };
 
@@ -66,9 +66,6 @@ impl ClusterSnapshot {
         plan: &ChangePlan,
     ) -> Self {
         let nodes = || plan.nodes.keys().copied();
-        let is_running = |node: &NodeId| {
-            *node == cluster.me || cluster.gossip.member_state(*node) == Some(MemberState::Up)
-        };
         let all_run = |count: &ShardCount| {
             let runs_all = |node| count.iter().all(|shard| runs_shard(cluster, node, shard));
             plan.ring.nodes().all(runs_all)
@@ -84,7 +81,7 @@ impl ClusterSnapshot {
             staged: staged.changes().map(Change::to_cli_arguments).collect(),
             reports,
             down: nodes().filter(|node| !cluster.is_up(*node)).collect(),
-            running_dead: plan.dead.iter().copied().filter(is_running).collect(),
+            running_dead: running_dead_members(cluster, plan),
             blockers: nodes()
                 .filter_map(|node| Some((node, cluster.ring_change_blocker(node)?)))
                 .collect(),

@@ -174,8 +174,8 @@ impl PlanWarningInputs<'_> {
     fn running_node_warning(&self, node: NodeId) -> String {
         let name = (self.name)(node);
         format!(
-            "{name} is running, but is declared dead, so writes that only it has would be lost. A node \
-             that leaves hands its data over first"
+            "{name} is running, but is declared dead, so the commit will be rejected. To keep it: \
+             quorate ring unstage. To move its data away: quorate ring stage leave {name}"
         )
     }
 

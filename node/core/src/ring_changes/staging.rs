@@ -4,14 +4,14 @@
 //! of its plan (`ring_commands`).
 
 use bytes::Bytes;
-use quorate_gossip::Instant;
+use quorate_gossip::{Instant, MemberState};
 use quorate_model::{
     format_gate,
     storage::{Write, cluster_state::META_STAGED_CHANGES_KEY},
 };
 use quorate_ring::{
-    Change, ClusterConfig, Member, NodeId, Phase, PlanError, RingEpoch, RingError, Shard,
-    StagedChanges,
+    Change, ChangePlan, ClusterConfig, Member, NodeId, Phase, PlanError, RingEpoch, RingError,
+    Shard, StagedChanges,
 };
 use quorate_runtime::{
     cluster::Cluster,
@@ -92,6 +92,9 @@ impl RingChangeStaging {
             }
             rejection
         })?;
+        if let StagedChange::Remove { node } = change {
+            check_is_down(cx.cluster, node)?;
+        }
         if matches!(
             change,
             StagedChange::Join { .. } | StagedChange::Replace { .. } | StagedChange::Shards { .. }
@@ -323,6 +326,32 @@ fn check_names_whole_nodes(change: &StagedChange) -> Result<(), ErrorBody> {
 pub(crate) fn is_running(cluster: &Cluster, member: NodeId) -> bool {
     cluster.is_up(member)
         || (cluster.is_unadmitted(member) && cluster.recently_asked_to_join(member))
+}
+
+/// Fails unless gossip has declared every shard of the node `name` down.
+fn check_is_down(cluster: &Cluster, name: &str) -> Result<(), ErrorBody> {
+    let node = NodeId::from_name(name);
+    let mut members = cluster.config.members_of_either_ring().into_iter();
+    if !members.any(|member| member.shares_machine_with(node) && cluster.is_up(member)) {
+        return Ok(());
+    }
+    Err(conflict_error(format!("{name} is up, so it cannot be removed as dead"))
+        .with_outcome_text("; nothing was staged")
+        .with_advice(&format!(
+            "To remove it and keep its data: quorate ring stage leave {name}. If it cannot hand its \
+             data over, stop it, and repeat this command"
+        )))
+}
+
+/// Returns the members that `plan` declares dead, but that respond. A suspected member does not count,
+/// because another node may have staged its removal as soon as it saw it down.
+pub(super) fn running_dead_members(cluster: &Cluster, plan: &ChangePlan) -> Vec<NodeId> {
+    let responds = |member: &NodeId| {
+        *member == cluster.me
+            || (cluster.is_up(*member)
+                && cluster.gossip.member_state(*member) == Some(MemberState::Up))
+    };
+    plan.dead.iter().copied().filter(responds).collect()
 }
 
 /// True if a node runs this shard, or may do so when it is up again. A shard stays known for days after its

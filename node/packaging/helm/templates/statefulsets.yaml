@@ -83,6 +83,9 @@ spec:
             {{- if .Values.fromSnapshot }}
             - --from-snapshot
             {{- end }}
+            {{- range .Values.bootstrapWithout }}
+            - {{ printf "--bootstrap-without=%s" . | quote }}
+            {{- end }}
             {{- if .Values.keepCluster }}
             - --keep-cluster
             {{- end }}

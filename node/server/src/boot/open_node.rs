@@ -297,6 +297,15 @@ impl NodeStartup<'_> {
         };
         let mut node = Node::new(options, clock.now())
             .map_err(|error| ServeError::store_failure(dir, &error))?;
+        for name in &config.bootstrap_without {
+            node.bootstrap_without(NodeId::from_name(name));
+        }
+        if is_first && !config.bootstrap_without.is_empty() {
+            tracing::warn!(
+                "with --bootstrap-without, empty nodes can create a second cluster; omit it once \
+                 the cluster has formed"
+            );
+        }
         node.init_known_members(&known_members);
         node.handle_lost_token_ranges(engine.reader().lost_token_ranges());
         node.update_host_status(HostStatus { engine: Some(kind.name()), ..HostStatus::default() });

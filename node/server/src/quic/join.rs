@@ -58,8 +58,7 @@ const JOIN_RESEND_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a node that a member reports as removed requests the configuration that confirms it.
 const REMOVAL_CONFIRM_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause before the first requests of a node whose cluster has not formed. It is much shorter than the
-/// time that initial members wait for a missing one, so a wrong list is noticed before they form a second
-/// cluster.
+/// time that a cluster takes to form with `--bootstrap-without`, so a wrong list is noticed first.
 const INITIAL_MEMBERS_CHECK_PAUSE: Duration = Duration::from_millis(400);
 const INITIAL_MEMBERS_PAUSE_FACTOR_MAX: u32 = 5;
 const INITIAL_MEMBERS_CHECKS_AT_ONCE: usize = 8;

@@ -15,7 +15,7 @@ use quorate_server::view::{
     text_formats::{format_progress, format_size},
 };
 use quorate_wire::{
-    Limit, RingPlan, RingRequest, RingStatus, StagedChange, TransferRow,
+    ErrorCode, Limit, RingPlan, RingRequest, RingStatus, StagedChange, TransferRow,
     by_node::{ClusterReport, node_of},
 };
 use serde_json::{Value, json};
@@ -62,6 +62,8 @@ pub(crate) enum StageCommand {
         node: String,
     },
     /// Remove a dead node that will not come back.
+    ///
+    /// A node that responds cannot be removed in this way. Use `ring stage leave`, which keeps its data.
     #[command(after_help = examples(&["ring stage remove n3 --dead"]))]
     Remove {
         /// The node's name.
@@ -146,7 +148,20 @@ impl StageCommand {
         client: &Client,
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
-        let outcome = stage(client, self.to_staged_change()).await?;
+        let began = Instant::now();
+        let outcome = loop {
+            let outcome = stage(client, self.to_staged_change()).await;
+            // The members declare a node down only some seconds after it has stopped.
+            if let (Self::Remove { node, .. }, Err(error)) = (self, &outcome)
+                && error.code() == ErrorCode::Conflict
+                && began.elapsed() < FAILURE_DETECTION_TIMEOUT
+                && is_silent(client, node).await
+            {
+                tokio::time::sleep(FAILURE_DETECTION_TIMEOUT / 100).await;
+            } else {
+                break outcome?;
+            }
+        };
         let status = &outcome.status;
         if let Self::Remove { node, .. } = self
             && status.forgotten
@@ -160,6 +175,17 @@ impl StageCommand {
         outcome.add_to_json(&mut json);
         out.print(json, || outcome.lines())
     }
+}
+
+/// How long `ring stage remove` waits for the members to declare a silent node down.
+const FAILURE_DETECTION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// True if no shard of `node` responds to a request for the cluster's status.
+async fn is_silent(client: &Client, node: &str) -> bool {
+    client.admin().status().await.is_ok_and(|status| {
+        let mut rows = status.nodes.iter().chain(&status.departed);
+        !rows.any(|row| node_of(&row.name) == node && row.has_answered())
+    })
 }
 
 /// The result of staging a change.
@@ -509,7 +535,7 @@ pub(crate) async fn wait_until_stable(
             let epoch = status.epoch;
             let state = &status.state;
             let message = format!("ring {epoch} is {state} and not finished: {delay}");
-            let code = quorate_wire::ErrorCode::UnknownOutcome;
+            let code = ErrorCode::UnknownOutcome;
             return Err(Failure::new(code, message));
         }
         let rows = status.transfers.iter();

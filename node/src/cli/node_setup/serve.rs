@@ -48,6 +48,10 @@ pub(crate) struct ServeArgs {
     /// Create a new cluster, unless the data directory already belongs to one.
     #[arg(long)]
     bootstrap: bool,
+    /// Let a new cluster form without this initial member, which is permanently lost, with any data that
+    /// it has. May be given several times. Pass it to one node, for one start only.
+    #[arg(long, value_name = "NODE", value_delimiter = ',', conflicts_with = "bootstrap")]
+    bootstrap_without: Vec<String>,
     /// Number of partitions in the new cluster; must be a power of two. Defaults to 256.
     #[arg(long, requires = "bootstrap")]
     partitions: Option<u32>,
@@ -85,6 +89,7 @@ impl ServeArgs {
         config.weight = self.weight.or(config.weight);
         config.advertise = self.advertise.or(config.advertise);
         config.bootstrap = self.bootstrap;
+        config.bootstrap_without = self.bootstrap_without;
         config.from_snapshot = self.from_snapshot;
         config.keep_cluster = self.keep_cluster;
         if !self.join.is_empty() {

@@ -1,4 +1,4 @@
-//! Nodes that keep running after their removal, including a stolen one (see `how-to/stolen-node.md`).
+//! Nodes that keep running after their removal, including a stolen one (see `security.md`).
 
 use std::fs;
 
@@ -65,8 +65,10 @@ fn stolen_node_is_locked_out_and_its_name_can_be_reused() {
 
     wait_until("clients discover the successor", is_listed);
 
-    // Removal locks out a running node even without a revocation.
+    // Removal locks out a node that was only cut off, even without a revocation.
+    dev.ok(&words("dev cut n3"));
     change_ring(&dev, "remove n3 --dead");
+    dev.ok(&words("dev heal"));
     assert_locked_out(&dev);
 }
 
@@ -109,7 +111,7 @@ fn partitioned_majority_yields_to_forced_ring_change() {
     run_on_n1(&dev, "ring wait");
     run_on_n1(&dev, "bucket create kept --n 1");
     run_on_n1(&dev, "put kept k survivor");
-    run_on_n1(&dev, "access revoke thief");
+    run_on_n1(&dev, "access revoke thief --yes");
     // The removed majority makes more configuration changes than n1, but n1's configuration must win.
     for number in 0..12 {
         other(&format!("bucket create unknown{number}"));
@@ -130,6 +132,6 @@ fn partitioned_majority_yields_to_forced_ring_change() {
     other("bucket create new");
     assert!(dev.run_on(2, &words("get new k --r 3")).values().is_empty());
     // The revocation is still in force, so only the second `reinstate` warns that there is nothing to undo.
-    assert!(other("access reinstate thief")["warning"].is_null());
-    assert!(other("access reinstate thief")["warning"].is_string());
+    assert!(other("access reinstate thief --not-leaked")["warning"].is_null());
+    assert!(other("access reinstate thief --not-leaked")["warning"].is_string());
 }

@@ -51,7 +51,8 @@ fn grown_from_one_node() -> DevCluster {
     dev
 }
 
-/// Kills all nodes, then wipes and restarts `initial_members`. They form a second cluster and accept a write.
+/// Kills all nodes, then wipes and restarts `initial_members`: n1 alone, or n1 and n2 without n3. They form a
+/// second cluster and accept a write.
 fn bootstrap_again(dev: &DevCluster, initial_members: &[u16]) {
     for number in 1..=3 {
         dev.node("kill", number);
@@ -60,15 +61,14 @@ fn bootstrap_again(dev: &DevCluster, initial_members: &[u16]) {
         fs::remove_dir_all(data_dir(dev, number)).unwrap();
         fs::remove_file(dev.path(&format!("node{number}/node.joined"))).unwrap();
     }
-    // Start them together, because none is ready before they have formed a cluster.
-    std::thread::scope(|scope| {
-        for &number in initial_members {
-            scope.spawn(move || dev.node("start", number));
-        }
-    });
-    wait_until("the ring names the data directories", || {
-        dev.run(&["ring", "show"]).json["epoch"].as_u64() >= Some(2)
-    });
+    if initial_members.contains(&2) {
+        let _n1 = ServeProcess::start(dev, "node1/node.toml --bootstrap-without n3");
+        dev.node("start", 2);
+        wait_until("n1 has stored the new cluster", || {
+            dev.run_on(1, &["ring", "show"]).json["epoch"].as_u64() >= Some(2)
+        });
+    }
+    dev.node("start", 1);
     dev.retry(&words("put default new milk"));
     dev.retry(&words("bucket create stray"));
 }
@@ -196,7 +196,7 @@ fn cloned_node_exits_while_original_runs_and_needs_manual_takeover() {
     assert_eq!(get_value(&dev, "k", "3").as_deref(), Some("tea"));
 }
 
-/// Follows `node/docs/how-to/volume-snapshots.md`.
+/// Follows `node/docs/backup.md`.
 #[test]
 fn cluster_restores_from_snapshots_taken_seconds_apart() {
     let dev = DevCluster::with_nodes(4);

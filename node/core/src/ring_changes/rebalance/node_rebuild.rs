@@ -7,7 +7,7 @@
 //! complete, it proposes the configuration that names its directory.
 //!
 //! In a new cluster, whose configuration names no data directories yet, the first member that is up
-//! proposes the directory uuids that it knows.
+//! proposes the directory uuids that it knows, once all initial members agree (`data_directory::formation`).
 //!
 //! Not decided here: when members reject a data directory (`data_directory::peer_registration`), and how a
 //! configuration is agreed on (`agreement`).
@@ -25,8 +25,8 @@ use crate::{
     data_directory::directory_state::DirectoryTrustState,
 };
 
-/// How long a new cluster waits for all initial members to announce their data directory UUIDs.
-/// After that, only the known UUIDs are proposed for the cluster configuration.
+/// How long a new cluster whose initial members have agreed waits for their data directory UUIDs. After that,
+/// only the known UUIDs are proposed for the cluster configuration.
 const INITIAL_MEMBERS_WAIT: Duration = Duration::from_secs(3);
 
 /// Takes the next step towards a cluster configuration that lists this node's data directory as
@@ -41,6 +41,7 @@ pub(crate) fn drive_rebuild(
     let config = &cx.cluster.config;
     if config.phase != Phase::Stable
         || !directory.is_accepted_by_members()
+        || directory.awaits_initial_members(cx.cluster)
         || cx.replica.is_quarantining_records()
     {
         return;
