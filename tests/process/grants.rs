@@ -1,4 +1,4 @@
-//! Scoped credentials: permissions, visibility of other buckets, and open requests when a grant is narrowed.
+//! Grants: permissions, visibility of other buckets, and open requests when a grant is narrowed.
 
 mod permission_matrix;
 
@@ -43,7 +43,7 @@ fn assert_noperm(redis: &mut RedisClient, command: &str) {
 }
 
 #[test]
-fn scoped_user_sees_only_granted_buckets_until_grant_is_narrowed() {
+fn confined_user_sees_only_granted_buckets_until_grant_is_narrowed() {
     let dev = DevCluster::with_nodes(1);
     let mut admin = RedisClient::open_ready(&dev, 1);
     for database in [2, 1, 0] {
@@ -52,7 +52,7 @@ fn scoped_user_sees_only_granted_buckets_until_grant_is_narrowed() {
     }
     dev.ok(&words("bucket create shop --feed 1h"));
     dev.ok(&words("access grant shop --write redis redis-4 shop* --read redis-1"));
-    let token = token(&dev, "--name shop --role write --scoped");
+    let token = token(&dev, "--name shop --role write");
     let http = HttpClient::new(&dev, 1).with_token(&token);
     check_other_buckets_are_hidden(&dev, &http);
     check_other_redis_databases_are_denied(&dev, &token);
@@ -63,10 +63,15 @@ fn scoped_user_sees_only_granted_buckets_until_grant_is_narrowed() {
     assert!(has_prefix(&connect(&dev, &token).call(&by_sha), "-NOSCRIPT"));
     assert_eq!(admin.call(&by_sha), 1);
 
-    for (name, remedy) in [("n1", "--cert"), ("shpo", "shpo")] {
-        let done = dev.ok(&["access", "revoke", name]);
-        assert!(done.json["warning"].as_str().unwrap().contains(remedy));
+    for (subject, remedy) in
+        [("n1", "--cert"), ("shpo", "access list"), ("--id 0123456789abcdef", "--yes")]
+    {
+        let rejected =
+            dev.fails(2, "invalid_argument", &words(&format!("access revoke {subject}")));
+        assert!(rejected.json.to_string().contains(remedy), "{}", rejected.json);
     }
+    dev.ok(&words("tls ca --out other"));
+    dev.ok(&words("tls client --ca other --role read --out foreign"));
     let two = ["node1/tls/node.pem", "client/client.pem"]
         .map(|file| std::fs::read(dev.path(file)).unwrap());
     std::fs::write(dev.path("two.pem"), two.concat()).unwrap();
@@ -76,11 +81,15 @@ fn scoped_user_sees_only_granted_buckets_until_grant_is_narrowed() {
         "revoke --cert quorate-dev/two.pem",
         "grant shop --read a*b",
         "grant a/b",
+        "grant dev-admin --read shop",
         "revoke dev-admin",
+        "revoke --cert foreign/client.pem",
         "revoke --cert quorate-dev/ca/ca.pem",
     ] {
         dev.fails(2, "invalid_argument", &words(&format!("access {bad}")));
     }
+    let rules = dev.ok(&words("access list")).json;
+    assert_eq!([&rules["revoked_users"], &rules["revoked_credentials"]], [&json!([]); 2]);
     for (command, status) in [("revoke", 401), ("reinstate", 200)] {
         let output = dev.ok(&["access", command, &token]).json.to_string();
         assert!(!output.contains(&token), "{output}");
@@ -88,8 +97,9 @@ fn scoped_user_sees_only_granted_buckets_until_grant_is_narrowed() {
     }
     dev.ok(&words("access revoke shop"));
     dev.fails(6, "conflict", &words("access grant shop --read shop"));
+    dev.fails(2, "invalid_argument", &words("access reinstate shop"));
     assert_eq!(http.get("/v1/buckets", &[]).status, 401);
-    dev.ok(&words("access reinstate shop"));
+    dev.ok(&words("access reinstate shop --not-leaked"));
     assert_eq!(http.get("/v1/buckets", &[]).json()["buckets"], json!([]));
     let _open = connect(&dev, &token);
     wait_until("the token is listed", || {
@@ -177,6 +187,37 @@ fn check_narrowed_grant_ends_requests(
     assert_eq!(queued.call("GET k"), "v");
     assert_eq!(admin.call("PUBLISH redis:news still"), 1);
     assert_eq!(kept.read()[2], "still");
+}
+
+#[test]
+fn first_grant_confines_open_connections_and_its_removal_widens_nothing() {
+    let dev = DevCluster::with_nodes(1);
+    let mut admin = RedisClient::open_ready(&dev, 1);
+    dev.ok(&words("bucket create payroll --feed 1h"));
+    for kind in ["token", "client --out shop"] {
+        let line = format!("tls {kind} --ca quorate-dev/ca --role write --name shop");
+        let note = dev.text_command(&words(&line)).output().unwrap().stderr;
+        assert!(String::from_utf8(note).unwrap().contains("reaches every bucket"), "{line}");
+    }
+    let http = HttpClient::new(&dev, 1).with_token(&token(&dev, "--name shop --role write"));
+    assert_eq!(http.get("/kv/payroll/anna", &[]).status, 404);
+    let stream = [("Accept", "text/event-stream")];
+    let feed = send(&http, &http.request_head("GET", "/feed/payroll", &stream, None));
+    let mut feed = feed.lines().map(Result::unwrap);
+    assert!(feed.any(|line| line == "event: page"));
+    let mut subscriber = connect(&dev, &http.token);
+    subscriber.call("SUBSCRIBE payroll:news");
+
+    dev.ok(&words("access grant shop --write default"));
+    dev.ok(&words("put payroll anna 90000"));
+    admin.call("PUBLISH payroll:news raise");
+    let ending = feed.find(|line| line.contains("denied") || line.contains("anna"));
+    assert!(ending.unwrap().contains("denied"));
+    assert!(has_prefix(&subscriber.read(), "-NOPERM"));
+    let statuses = || ["/kv/default/k", "/kv/payroll/anna"].map(|path| http.get(path, &[]).status);
+    assert_eq!(statuses(), [404, 403]);
+    dev.ok(&words("access grant shop"));
+    assert_eq!(statuses(), [403, 403]);
 }
 
 #[test]

@@ -126,6 +126,48 @@ fn revoked_or_expired_token_ends_open_requests_and_streams() {
 }
 
 #[test]
+fn revocation_succeeds_only_once_every_node_has_confirmed() {
+    let dev = DevCluster::start();
+    dev.wait_until_settled();
+    token(&dev, "--name idle");
+    dev.node("kill", 3);
+    let revoke = words("access revoke idle");
+    wait_until("the revocation is committed", || {
+        let failed = dev.run_on(1, &revoke);
+        assert_ne!(failed.exit, 0, "{}", failed.json);
+        failed.json.to_string().contains("not yet in force on n3")
+    });
+    dev.node("start", 3);
+    dev.retry(&revoke);
+}
+
+#[test]
+fn node_that_has_left_reaches_no_data_until_its_join_is_staged() {
+    let dev = DevCluster::with_nodes(2);
+    dev.wait_until_settled();
+    dev.ok(&words("put default k v"));
+    dev.change_ring(&["leave", "n2"]);
+    let status = |path: &str| HttpClient::new(&dev, 2).get(path, &[]).status;
+    let assert_retired = || {
+        wait_until("n2 turns clients away", || status("/health/ready?admitted") == 503);
+        assert_ne!(dev.run_on(2, &words("get default k --timeout 1s")).exit, 0);
+    };
+    assert_retired();
+    dev.run_on(2, &words("ring wait")).result().unwrap();
+    for node in [2, 1] {
+        dev.node("kill", node);
+        dev.node("start", node);
+    }
+    assert_retired();
+    assert_eq!(dev.retry(&words("get default k"))["siblings"][0]["value"], "v");
+
+    dev.retry(&words("ring stage join n2"));
+    wait_until("n2 joins again", || dev.commit_ring().result());
+    dev.ok(&words("ring wait --timeout 4m"));
+    assert_eq!(dev.run_on(2, &words("get default k")).values(), ["v"]);
+}
+
+#[test]
 fn rejected_requests_cannot_flood_or_forge_audit_log() {
     let dev = DevCluster::with_nodes(1);
     let admin = HttpClient::new(&dev, 1);

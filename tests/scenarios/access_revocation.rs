@@ -134,4 +134,8 @@ fn grant_limit_does_not_block_revocations() {
     }
     assert!(table.with_change(&grant(0, 1)).is_err());
     assert!(table.with_change(&revocation("ann")).is_ok());
+    // A removed grant keeps its entry, which confines the user, but no longer counts.
+    let table = table.with_change(&grant(1, 0)).unwrap();
+    assert_eq!(table.rules().grants["1"], Grant::default());
+    assert!(table.with_change(&grant(0, 1)).is_ok());
 }

@@ -66,7 +66,7 @@ impl TryFrom<String> for CredentialId {
     }
 }
 
-/// The buckets that a user's scoped credentials may use. A pattern is a bucket's name, or a prefix with `*`.
+/// The buckets to which a user is confined. A pattern is a bucket's name, or a prefix with `*`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Grant {
@@ -113,24 +113,24 @@ pub enum AccessChange {
     Grant {
         /// The name in the user's credentials.
         user: String,
-        /// The new grant. An empty one removes the entry.
+        /// The new grant. An empty one confines the user to no bucket.
         grant: Grant,
     },
-    /// Revokes a user or credential. A revoked user also loses its grant.
+    /// Revokes a user or credential. A revoked user's grant becomes empty.
     Revoke {
         /// What is revoked.
         subject: Subject,
         /// Allows the revocation even if it locks out the caller.
         even_own: bool,
     },
-    /// Undoes a revocation.
+    /// Undoes a revocation. All credentials that it blocked become valid again.
     Reinstate(Subject),
 }
 
 /// The cluster's grants and revocations.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessRules {
-    /// The grants by user name.
+    /// The grants by user name. A user whose grant was removed has an empty one.
     pub grants: BTreeMap<String, Grant>,
     /// The names whose credentials are all revoked.
     pub revoked_users: BTreeSet<String>,

@@ -1,6 +1,6 @@
 //! The commands that show and change buckets, the cluster and its ring.
 
-mod access;
+pub(super) mod access;
 mod bucket;
 mod ca_rotation_check;
 mod finalize_upgrade;

@@ -13,11 +13,11 @@ const KEYS = [
 ];
 
 /** Runs in the page, and defines the globals that the tests use there. */
-function defineGlobals({ token, node, proxies }) {
+function defineGlobals({ token, reader, node, proxies }) {
   const call = (url, headers, more) =>
     fetch(url, { headers: { Authorization: `Bearer ${token}`, ...headers }, ...more });
   const follow = (url, from) => {
-    const source = new EventSource(`${url}/feed/default?from=${from}&token=${token}`);
+    const source = new EventSource(`${url}/feed/default?from=${from}&token=${reader}`);
     const seen = { keys: [], errors: [], pages: 0, snapshots: 0 };
     source.addEventListener("change", ({ data }) => seen.keys.push(JSON.parse(data).key));
     source.addEventListener("error", ({ data }) => data && seen.errors.push(JSON.parse(data).error.code));
@@ -46,7 +46,8 @@ const test = base.extend({
       stops.push(await nginx(dev, dev.httpPort(NGINX), servers));
       stops.push(await haproxy(dev, dev.httpPort(HAPROXY)));
       await page.goto(dev.url(SHOP));
-      await page.evaluate(defineGlobals, { token: dev.token, node: dev.url(1), proxies });
+      const reader = await dev.createToken("--role read");
+      await page.evaluate(defineGlobals, { token: dev.token, reader, node: dev.url(1), proxies });
       await use(proxies);
     } finally {
       for (const stop of stops) await stop();

@@ -69,7 +69,7 @@ def revoke(binary, user):
     """Issues a token and revokes it. Returns the token."""
     token = old("tls", "token", "--ca", str(DEV / "ca"), "--role", "read", "--name", user)["token"]
     Client(HTTP, token=token).get("default", "k")
-    cli(binary, "access", "revoke", user)
+    cli(binary, "access", "revoke", user, "--yes")
     check_revoked(token)
     return token
 

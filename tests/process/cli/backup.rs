@@ -277,13 +277,12 @@ fn incremental_backup_of_recreated_sorted_bucket_omits_old_keys() {
 #[test]
 fn restore_always_adds_revocations_but_does_not_bring_back_removed_grants() {
     let [old, new] = [1, 1].map(DevCluster::with_nodes);
-    let unknown = old.ok(&words("access revoke --id 0123456789abcdef")).json;
-    assert!(unknown["warning"].is_string());
     for line in [
+        "access revoke --id 0123456789abcdef --yes",
         "put default k v",
         "access grant shop --write default",
         "access grant fired --read default",
-        "access revoke thief",
+        "access revoke thief --yes",
         "backup b",
     ] {
         old.ok(&words(line));
@@ -294,14 +293,18 @@ fn restore_always_adds_revocations_but_does_not_bring_back_removed_grants() {
         assert!(restored["access"]["warnings"].to_string().contains("repeat all revocations"));
         new.ok(&words("access list")).json
     };
-    new.ok(&words("access revoke fired"));
+    new.ok(&words("access revoke fired --yes"));
     assert_eq!(rules_after("--dry-run")["revoked_users"], json!(["fired"]));
     let rules = rules_after("--timeout=60s");
     assert_eq!(rules["revoked_users"], json!(["fired", "thief"]));
     assert_eq!(rules["revoked_credentials"], json!(["0123456789abcdef"]));
-    assert_eq!(rules["grants"], json!({"shop": {"read": [], "write": ["default"]}}));
+    let nothing = json!({"read": [], "write": []});
+    assert_eq!(
+        rules["grants"],
+        json!({"fired": nothing, "shop": {"read": [], "write": ["default"]}})
+    );
     new.ok(&words("access grant shop"));
-    assert_eq!(rules_after("--timeout=60s")["grants"], json!({}));
+    assert_eq!(rules_after("--timeout=60s")["grants"]["shop"], nothing);
     assert_eq!(rules_after("--grants")["grants"], rules["grants"]);
 }
 
@@ -310,7 +313,7 @@ fn corrupt_incremental_backup_restores_revocations_but_no_stale_data_from_base()
     let [old, new] = [1, 1].map(DevCluster::with_nodes);
     for line in [
         "put default k old",
-        "access revoke thief",
+        "access revoke thief --yes",
         "access grant shop --read default",
         "backup base",
         "put default k new",
@@ -350,11 +353,15 @@ fn killed_restore_resumes_grants_without_exposing_other_data() {
     let backup = old.dir.path().join("b");
     fs::write(backup.join("backup.json"), manifest.to_string()).unwrap();
     let restore = ["restore", backup.to_str().unwrap()];
-    let grants = || new.ok(&words("access list")).json["grants"].as_object().unwrap().len();
+    let grants = || new.ok(&words("access list")).json["grants"].to_string().matches('*').count();
     new.ok(&words("bucket create secrets"));
     new.ok(&words("put secrets k v"));
-    new.ok(&restore);
-    assert_eq!(grants(), 0);
+    // The users get no access to the other data, neither by their grant nor for lack of one.
+    let plan = new.ok(&[&restore[..], &["--dry-run"]].concat()).json;
+    let changes = plan["access"]["changes"].as_array().unwrap();
+    let confines =
+        |change: &&serde_json::Value| change["grant"]["grant"] == json!({"read": [], "write": []});
+    assert_eq!((changes.len(), changes.iter().filter(confines).count()), (20, 20));
 
     new.ok(&words("bucket drop secrets --yes"));
     let mut killed = spawn(&mut new.command(&restore));

@@ -54,7 +54,7 @@ fn full_disk_and_removed_members_appear_in_status_and_health() {
     dev.change_ring(&["leave", "n4"]);
     let left = "! n4 is running, but no longer in the ring";
     wait_for_output(&dev, "cluster status", left);
-    wait_for_condition(&dev, 4, "left_ring", true);
+    wait_until("n4 knows that it has left", || dev.log(4).contains("condition=\"left_ring\""));
 
     dev.node("kill", 3);
     dev.change_ring(&["remove", "n3", "--dead"]);

@@ -9,9 +9,9 @@ use quorate_harness::{DevCluster, Ports, bash, example};
 
 const README: &str = include_str!("../../../README.md");
 const DEPLOY_DOC: &str = include_str!("../../../node/docs/how-to/deploy.md");
-const TOTAL_LOSS_DOC: &str = include_str!("../../../node/docs/how-to/total-loss.md");
+const BACKUP_DOC: &str = include_str!("../../../node/docs/backup.md");
 const CHANGE_RING_DOC: &str = include_str!("../../../node/docs/how-to/change-ring.md");
-const ACCESS_DOC: &str = include_str!("../../../node/docs/how-to/access.md");
+const SECURITY_DOC: &str = include_str!("../../../node/docs/security.md");
 const DATA_TYPES_DOC: &str = include_str!("../../../node/docs/data-types.md");
 const GUARANTEES_DOC: &str = include_str!("../../../node/docs/guarantees.md");
 const FEEDS_DOC: &str = include_str!("../../../node/docs/concepts/feeds.md");
@@ -147,7 +147,10 @@ fn feed_and_lock_doc_examples_match_output() {
 
 #[test]
 fn access_control_doc_examples_match_output() {
-    run_on_dev(&DevCluster::start(), &section_steps(ACCESS_DOC, "Two applications on one cluster"));
+    run_on_dev(
+        &DevCluster::start(),
+        &section_steps(SECURITY_DOC, "Two applications on one cluster"),
+    );
 }
 
 #[test]
@@ -188,7 +191,7 @@ fn deployment_doc_examples_match_output() {
 #[test]
 #[ignore = "second tier"]
 fn total_loss_drill_restores_data_and_application_access() {
-    run_with_own_nodes(&section_steps(TOTAL_LOSS_DOC, "Rehearse the recovery"));
+    run_with_own_nodes(&section_steps(BACKUP_DOC, "Recover from a total loss"));
 }
 
 /// Runs commands that start three nodes with `quorate init` and `serve`.

@@ -38,12 +38,12 @@ enum Permission {
 /// Each user's name, role, grant and expected permissions.
 const USERS: [(&str, &str, &str, &[Permission]); 9] = [
     ("root", "admin", "", &[Public, Login, Read, Write, ReadAll, WriteAll, Admin]),
-    ("writer", "write", "--read other", &[Public, Login, Read, Write, ReadAll, WriteAll]),
-    ("reader", "read", "--write *", &[Public, Login, Read, ReadAll]),
-    ("owner", "write --scoped", "--write red*", &[Public, Login, Read, Write]),
-    ("guest", "write --scoped", "--read redis --write other", &[Public, Login, Read]),
+    ("writer", "write", "", &[Public, Login, Read, Write, ReadAll, WriteAll]),
+    ("reader", "read", "", &[Public, Login, Read, ReadAll]),
+    ("owner", "admin", "--write red*", &[Public, Login, Read, Write]),
+    ("guest", "write", "--read redis --write other", &[Public, Login, Read]),
     ("viewer", "read --scoped", "--write *", &[Public, Login, Read]),
-    ("neighbour", "write --scoped", "--write red redis-* REDIS", &[Public, Login]),
+    ("neighbour", "write", "--write red redis-* REDIS", &[Public, Login]),
     ("newcomer", "write --scoped", "", &[Public, Login]),
     ("revoked", "admin", "", &[Public]),
 ];
@@ -369,7 +369,7 @@ async fn each_credential_is_allowed_exactly_its_permitted_requests() {
     let commands = redis_rows(&mut RedisClient::open_ready(&dev, 1));
     check_all_routes_have_rows(&admin);
     check_http(&admin.without_token(), "nobody", &[Public]);
-    dev.ok(&words("access revoke revoked"));
+    dev.ok(&words("access revoke revoked --yes"));
     for (user, role, grant, rights) in USERS {
         if !grant.is_empty() {
             dev.ok(&words(&format!("access grant {user} {grant}")));

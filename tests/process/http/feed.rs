@@ -53,10 +53,13 @@ fn read_event_stream(web: &HttpClient, headers: &[(&str, &str)]) -> String {
 #[test]
 fn feed_is_served_as_pages_or_resumable_event_stream() {
     let dev = DevCluster::start();
-    let web = HttpClient::new(&dev, 1);
-    let other = HttpClient::new(&dev, 2);
+    let made = dev.ok(&words("tls token --ca quorate-dev/ca --role write")).json;
+    let token = made["token"].as_str().unwrap();
+    let [web, other] = [1, 2].map(|node| HttpClient::new(&dev, node).with_token(token));
     assert_eq!(web.get("/feed/default", &[]).status, 400);
     dev.ok(&words("bucket set default --feed 1h"));
+    let as_admin = format!("/feed/default?token={}", dev.token());
+    assert_eq!(web.without_token().get(&as_admin, &[("Accept", "text/event-stream")]).status, 403);
     web.put("/kv/default/old?w=3", b"v", &[]);
     let first = web.get("/feed/default", &[]).json();
     assert_eq!(

@@ -5,7 +5,7 @@
 
 use quorate_gossip::Instant;
 use quorate_runtime::{
-    cluster::authorization::check_self_revocation,
+    cluster::authorization::check_self_lockout,
     context::{Cx, Origin},
     message::{Principal, rpc::ListCredentials},
     poll_nodes::poll_nodes,
@@ -32,7 +32,7 @@ pub(crate) fn on_request(
             Ok(None)
         }
         AccessRequest::Change(change) => {
-            check_self_revocation(principal, &change)?;
+            check_self_lockout(principal, &change)?;
             Ok(Some((ConfigChange::Access(change), deadline)))
         }
     }

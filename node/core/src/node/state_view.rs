@@ -21,12 +21,13 @@ use quorate_runtime::{
     context::SharedState,
     effect::node_io::{ClockReading, Gauges},
     message::{
-        BucketId, anti_entropy::PeerSyncReport, hint::HintTotals, ring_change::RingChangeProgress,
+        BucketId, Message, anti_entropy::PeerSyncReport, hint::HintTotals,
+        ring_change::RingChangeProgress,
     },
 };
 use quorate_wire::{
-    BucketInfo, ClusterStatus, GcBlocker, JobKind, NodeCondition, NodeJob, NodeStatus, RingReply,
-    RingStatus, UnderReplicated,
+    BucketInfo, ClusterStatus, ConditionKind, GcBlocker, JobKind, NodeCondition, NodeJob,
+    NodeStatus, RingReply, RingStatus, UnderReplicated,
 };
 
 use crate::{
@@ -75,9 +76,17 @@ impl<'a> StateView<'a> {
     /// This node's health conditions, starting with those that the server has observed.
     #[must_use]
     pub fn health_conditions(self) -> Vec<NodeCondition> {
+        let mut all = self.conditions_for_status();
+        all.extend(self.retirement());
+        all
+    }
+
+    /// The status omits a node's retirement, because it reports already that the node has left the ring.
+    fn conditions_for_status(self) -> Vec<NodeCondition> {
         let cluster = &self.shared.cluster;
         let mut all = cluster.own_health_conditions();
         all.extend(self.components.rebalance.refill.health_condition(cluster));
+        all.extend(self.components.directory.health_condition(cluster));
         all
     }
 
@@ -225,6 +234,36 @@ impl<'a> StateView<'a> {
     #[must_use]
     pub fn awaits_join_approval(self, node: NodeId) -> bool {
         self.shared.cluster.is_unadmitted(node)
+    }
+
+    /// True if `node`, which may be this one, has left the ring and handed off all its data.
+    #[must_use]
+    pub fn is_retired(self, node: NodeId) -> bool {
+        let cluster = &self.shared.cluster;
+        if node == cluster.me {
+            return cluster.retires_once_empty(node) && self.ring_change_progress().is_cleaned_up;
+        }
+        cluster.is_retired(node)
+    }
+
+    /// Returns the reason why this node serves no clients, if it is retired.
+    #[must_use]
+    pub fn retirement(self) -> Option<NodeCondition> {
+        let cluster = &self.shared.cluster;
+        self.is_retired(cluster.me).then(|| {
+            let name = cluster.machine_name(cluster.me);
+            let message = format!(
+                "{name} has left the ring, and serves no clients: stop it, or readmit it with quorate ring \
+                 stage join {name}"
+            );
+            NodeCondition::critical(ConditionKind::NotAdmitted, message)
+        })
+    }
+
+    /// Returns as much of a peer's message as its sender is trusted with.
+    #[must_use]
+    pub fn trusted_part(self, from: NodeId, message: Message) -> Option<Message> {
+        self.shared.cluster.trusted_part(from, message)
     }
 
     /// True if this node has left the ring and has not requested to rejoin.
@@ -677,7 +716,7 @@ impl<'a> StateView<'a> {
                 rebuilding,
             ),
             gc_blocker: self.gc_blocker(),
-            conditions: self.health_conditions(),
+            conditions: self.conditions_for_status(),
             removed_but_running: self.shared.cluster.running_removed_node_names(),
             clock_offset_ms: clock.is_median_confirmed(now).then(|| clock.own_clock_lead_ms(now)),
             lacks_cluster_time: self.cluster_time_ms(now).is_none(),

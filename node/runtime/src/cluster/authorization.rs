@@ -4,6 +4,9 @@
 //! other nodes. The check never consults the bucket catalogue, so a rejection does not reveal whether a
 //! bucket exists.
 //!
+//! A user with an entry in the grants is *confined* to it, whatever the credential. Removing a grant leaves
+//! an empty entry, so that it never widens access.
+//!
 //! The server authenticates users, and `agreement::bucket_changes` proposes changes to the table.
 
 use quorate_ring::ClusterConfig;
@@ -16,12 +19,15 @@ use quorate_wire::{
 use super::buckets::{BUCKET_NAME_BYTES_MAX, CatalogueDecodeError};
 use crate::message::{Principal, Role};
 
-/// Maximum number of bucket name patterns in one grant. Each request of a scoped user is matched to them.
+/// Maximum number of bucket name patterns in one grant. Each request of its user is matched to them.
 pub const GRANT_PATTERNS_MAX: usize = 64;
 /// Maximum number of patterns in all grants together.
 pub const TOTAL_BUCKET_PATTERNS_MAX: usize = 4_096;
 /// Maximum number of revoked names and credentials together. Grants do not count towards this limit.
 pub const REVOCATIONS_MAX: usize = 4_096;
+/// Maximum size of the encoded grants, including the empty ones. The rest of the configuration's 1 MiB for
+/// access rules holds any [`REVOCATIONS_MAX`] revocations.
+const GRANTS_BYTES_MAX: usize = 700 << 10;
 
 /// The resource that an action accesses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +38,7 @@ pub enum Resource<'a> {
     Bucket(&'a str),
     /// The Redis channels whose names have this text before their first colon.
     Channel(&'a str),
-    /// All buckets, or other users. Never accessible with a scoped credential.
+    /// All buckets, or other users. Never accessible to a confined user.
     Cluster,
 }
 
@@ -152,9 +158,8 @@ impl AccessTable {
     }
 
     /// Encodes the table as it is stored in the cluster configuration.
-    #[expect(clippy::missing_panics_doc, reason = "encoding into memory cannot fail")]
     pub fn to_bytes(&self) -> Vec<u8> {
-        rmp_serde::to_vec_named(&self.0).expect("writing to memory cannot fail")
+        encode(&self.0)
     }
 
     /// Returns the entries of the table.
@@ -171,13 +176,22 @@ impl AccessTable {
                 || self.0.revoked_credentials.contains(&principal.credential))
     }
 
+    /// True if the principal reaches only what is granted to its name: the name has ever had a grant, or the
+    /// credential is scoped.
+    #[must_use]
+    pub fn is_confined(&self, principal: &Principal) -> bool {
+        principal.scoped
+            || (principal.credential != CredentialId::None
+                && self.0.grants.contains_key(&principal.name))
+    }
+
     /// True if the principal has the right.
     #[must_use]
     pub fn allows(&self, principal: &Principal, right: AccessRight<'_>) -> bool {
         let right = right.map_generation_to_bucket_right();
         right.role <= principal.role
             && !self.is_revoked(principal)
-            && (!principal.scoped || self.is_granted(&principal.name, right))
+            && (!self.is_confined(principal) || self.is_granted(&principal.name, right))
     }
 
     fn is_granted(&self, user: &str, right: AccessRight<'_>) -> bool {
@@ -224,15 +238,18 @@ impl AccessTable {
             )
         } else {
             format!(
-                "this request needs the role {needed} for the whole cluster; {user:?} has a \
-                 scoped credential"
+                "this request needs the role {needed} for the whole cluster; {user:?} is confined to its \
+                 grant, so use the credential of a user who has never had one"
             )
         };
         Err(ErrorBody::new(ErrorCode::Denied, message))
     }
 
-    /// Removes the buckets that the principal may not read from a response about the cluster.
+    /// Removes the buckets that a confined user may not read from a response about the cluster.
     pub fn hide_unauthorized_buckets(&self, principal: &Principal, response: &mut Response) {
+        if !self.is_confined(principal) {
+            return;
+        }
         let may_read = |bucket: &str| self.allows(principal, AccessRight::read(bucket));
         match response {
             Response::Buckets(buckets) => buckets.retain(|bucket| may_read(&bucket.name)),
@@ -246,12 +263,11 @@ impl AccessTable {
                 });
             }
             // These fields are free-form text, which may name any bucket.
-            Response::RingChange(ring) if principal.scoped => {
+            Response::RingChange(ring) => {
                 ring.note.clear();
                 ring.staged.clear();
             }
-            Response::RingChange(_)
-            | Response::Got(_)
+            Response::Got(_)
             | Response::Written(_)
             | Response::Keys(_)
             | Response::Query(_)
@@ -280,19 +296,23 @@ impl AccessTable {
             AccessChange::Grant { user, grant } => {
                 validate_user_name(user)?;
                 validate_grant(grant)?;
-                if rules.revoked_users.contains(user) {
+                if rules.revoked_users.contains(user) && *grant != Grant::default() {
                     return Err(conflict_error(&format!(
-                        "{user:?} is revoked. Choose a new name, or make all its credentials valid again \
-                         with `quorate access reinstate {user}`"
+                        "{user:?} is revoked. Choose a new name, or, if none of its credentials has leaked, \
+                         run `quorate access reinstate {user} --not-leaked`"
                     )));
                 }
                 rules.grants.insert(user.clone(), grant.clone());
-                rules.grants.retain(|_, grant| bucket_patterns(grant).count() > 0);
+                if encode(&rules.grants).len() > GRANTS_BYTES_MAX {
+                    return Err(conflict_error(
+                        "the table of grants is full. Use prefixes, or reuse a name whose grant was removed",
+                    ));
+                }
             }
             AccessChange::Revoke { subject, .. } => match subject {
                 Subject::User(user) => {
                     validate_user_name(user)?;
-                    rules.grants.remove(user);
+                    rules.grants.entry(user.clone()).and_modify(|grant| *grant = Grant::default());
                     rules.revoked_users.insert(user.clone());
                 }
                 Subject::Credential(CredentialId::None) => {
@@ -325,8 +345,17 @@ impl AccessTable {
     }
 }
 
-/// Rejects a revocation of the sender's own name or credential, unless `even_own` is set.
-pub fn check_self_revocation(sender: &Principal, change: &AccessChange) -> Result<(), ErrorBody> {
+/// Rejects a grant to the sender's own name. Also rejects a revocation of that name or of the sender's
+/// credential, unless `even_own` is set.
+pub fn check_self_lockout(sender: &Principal, change: &AccessChange) -> Result<(), ErrorBody> {
+    if let AccessChange::Grant { user, .. } = change
+        && *user == sender.name
+    {
+        return Err(invalid_argument_error(&format!(
+            "this request is authenticated as user {user:?}, who could never administer the cluster again \
+             after a grant. Give the application its own name: `quorate access grant NAME`"
+        )));
+    }
     let AccessChange::Revoke { subject, even_own: false } = change else {
         return Ok(());
     };
@@ -341,6 +370,10 @@ pub fn check_self_revocation(sender: &Principal, change: &AccessChange) -> Resul
         )));
     }
     Ok(())
+}
+
+fn encode(value: &impl serde::Serialize) -> Vec<u8> {
+    rmp_serde::to_vec_named(value).expect("writing to memory cannot fail")
 }
 
 fn matches_any_pattern(patterns: &[String], bucket: &str) -> bool {

@@ -2,18 +2,25 @@
 //!
 //! A certificate proves only a name. So a node that has merely requested to join (an *applicant*) is
 //! unadmitted, as is one that the configuration lists as removed. Both are admitted while their join is
-//! staged. A node that left the ring gracefully stays admitted, because it may still hold records and hints.
+//! staged.
 //!
-//! Certificate revocation is checked by the server, which alone sees certificates.
+//! A node that leaves the ring gracefully is trusted while it may still hold records and hints. After that it
+//! is *retired*, until its join is staged again. It stays connected, so that the status can list it until it
+//! is stopped, but serves no clients, and members hear from it only what it says about itself.
+//!
+//! The server enforces retirement, because it relays some messages itself. It also checks for revoked
+//! certificates, which it alone sees.
 
 use std::{collections::BTreeSet, time::Duration};
 
+use quorate_model::transfer_time_share::TransferShare;
 use quorate_ring::{NodeId, StagedChanges};
 use quorate_wire::{ErrorBody, Limit};
 
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, is_ring_member},
     effect::{node_io::NodeOutput, outbox::Outbox},
+    message::{Message, maintenance::MaintenanceMessage, ring_change::RingMessage},
 };
 
 /// A node that awaits admission counts as down after this long without a join request. It sends one every ten
@@ -24,6 +31,60 @@ impl Cluster {
     /// True if only join requests are accepted from `node`, which may be this node itself.
     pub fn is_unadmitted(&self, node: NodeId) -> bool {
         self.unadmitted.contains(&node)
+    }
+
+    /// True if `peer` is retired.
+    pub fn is_retired(&self, peer: NodeId) -> bool {
+        self.is_empty_nonmember(peer) && self.retires_once_empty(peer)
+    }
+
+    /// True if `node` is admitted, but no shard of its machine is in the ring or staged to join it.
+    pub fn retires_once_empty(&self, node: NodeId) -> bool {
+        let config = &self.config;
+        if is_ring_member(config, node) || self.is_unadmitted(node) {
+            return false;
+        }
+        let members = config.members_of_either_ring().into_iter();
+        let members = members.filter(|member| is_ring_member(config, *member));
+        let mut needed = members.chain(self.staged_joins.iter().copied());
+        !needed.any(|member| member.shares_machine_with(node))
+    }
+
+    /// Returns as much of a peer's message as its sender is trusted with. A retired node can neither read nor
+    /// change records or the configuration, and cannot regain trust by claiming to hold data again.
+    pub fn trusted_part(&self, from: NodeId, mut message: Message) -> Option<Message> {
+        if !self.is_retired(from) {
+            return Some(message);
+        }
+        #[expect(clippy::wildcard_enum_match_arm, reason = "any new kind of message is untrusted")]
+        match &mut message {
+            Message::Gossip(gossip) => gossip.updates.clear(),
+            Message::Announce { peer_incarnations, .. } => peer_incarnations.clear(),
+            Message::Ring { message: RingMessage::ProgressReport(report), .. } => {
+                report.is_cleaned_up = true;
+                report.share = TransferShare::default();
+            }
+            // Until the next ring change, members count on it to vouch for their data directories.
+            Message::Announced(_) if self.config.member(from).is_some() => {}
+            Message::Heartbeat { .. }
+            | Message::HeartbeatResponse { .. }
+            | Message::StatusReport { .. }
+            | Message::Ring {
+                message:
+                    RingMessage::FetchConfig | RingMessage::Confirmed | RingMessage::StagedAck(_),
+                ..
+            }
+            | Message::Maintenance {
+                body:
+                    MaintenanceMessage::Scrubbing(_)
+                    | MaintenanceMessage::Compacting(_)
+                    | MaintenanceMessage::Discarded { .. }
+                    | MaintenanceMessage::Drained { .. },
+                ..
+            } => {}
+            _ => return None,
+        }
+        Some(message)
     }
 
     /// True if a node outside the ring has recently sent a join request. Gossip does not probe such nodes.

@@ -133,7 +133,7 @@ impl Host {
                 id: principal.credential,
                 node: self.name.clone(),
                 role: principal.role.as_str().to_owned(),
-                scoped: principal.scoped,
+                scoped: self.access_table().is_confined(principal),
                 expires: user.expires,
                 connections: 0,
             });

@@ -126,7 +126,9 @@ impl Host {
             }
         }
         self.apply_inputs_in_batches(messages, |inner, now, message| {
-            inner.node.handle_message(now, from, message);
+            if let Some(message) = inner.node.state_view().trusted_part(from, message) {
+                inner.node.handle_message(now, from, message);
+            }
         });
     }
 }

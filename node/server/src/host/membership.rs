@@ -130,7 +130,7 @@ impl Host {
 
     /// Handles the response of member `from` to a repeated join request.
     pub(crate) fn on_join_response(&self, from: NodeId, response: &JoinResponse) {
-        if self.stop_if_initial_members_differ(response) {
+        if self.is_retired(from) || self.stop_if_initial_members_differ(response) {
             return;
         }
         self.apply_inputs_and_send_outputs(|inner, now| {
@@ -177,6 +177,11 @@ impl Host {
         let inner = self.lock_state();
         let view = inner.node.state_view();
         view.awaits_join_approval(node) && !view.config().removed.contains(&node)
+    }
+
+    /// True if `node` has left the ring and handed off all its data.
+    pub(super) fn is_retired(&self, node: NodeId) -> bool {
+        self.lock_state().node.state_view().is_retired(node)
     }
 
     /// True if the configuration lists `node` as removed.

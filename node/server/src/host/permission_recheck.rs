@@ -1,4 +1,4 @@
-//! Rechecks the permissions of a scoped user's pending request when grants change, and before responding.
+//! Rechecks the permissions of a pending request when grants change, and before responding.
 
 use quorate_runtime::{
     cluster::authorization::{AccessRight, AccessTable, Resource},
@@ -16,9 +16,6 @@ pub(super) struct PermissionRecheck {
 impl PermissionRecheck {
     /// Returns `None` if the check at the request's start is enough.
     pub(super) fn for_request(principal: &Principal, request: &Request) -> Option<Box<Self>> {
-        if !principal.scoped {
-            return None;
-        }
         let waits = matches!(request, Request::Wait(_) | Request::Feed(_));
         let watched_bucket = match AccessRight::required_for_request(request).resource {
             Resource::Public => None,
@@ -34,8 +31,12 @@ impl PermissionRecheck {
         access.hide_unauthorized_buckets(&self.principal, response);
     }
 
-    /// Returns an error if the user may no longer read the bucket that the request waits on.
+    /// Returns an error if the user's grant no longer covers the bucket that the request waits on.
     pub(super) fn error_if_access_lost(&self, access: &AccessTable) -> Option<ErrorBody> {
-        access.authorize(&self.principal, AccessRight::read(self.watched_bucket.as_ref()?)).err()
+        let bucket = self.watched_bucket.as_ref()?;
+        if !access.is_confined(&self.principal) {
+            return None;
+        }
+        access.authorize(&self.principal, AccessRight::read(bucket)).err()
     }
 }

@@ -36,6 +36,9 @@ impl Host {
         from: NodeId,
         message: Message,
     ) -> Option<Message> {
+        if matches!(message, Message::Load(_) | Message::Redis { .. }) && self.is_retired(from) {
+            return None;
+        }
         if let Message::Load(report) = &message {
             self.record_traffic_report(from, report);
             return None;
@@ -79,9 +82,11 @@ impl Host {
         links
     }
 
+    /// Returns the links to the peers that serve clients.
     pub(super) fn peer_links(&self) -> Vec<(NodeId, Arc<Link>)> {
         let inner = self.lock_state();
-        let links = inner.links.iter();
+        let view = inner.node.state_view();
+        let links = inner.links.iter().filter(|(peer, _)| !view.is_retired(**peer));
         let others = links.filter(|(_, link)| !link.leads_to_peer_named(&self.name));
         others.map(|(peer, link)| (*peer, link.clone())).collect()
     }

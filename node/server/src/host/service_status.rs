@@ -100,6 +100,9 @@ impl Host {
     /// True if clients may send their tokens to this member: it is admitted, and the certificate that it last
     /// presented is still valid.
     fn is_member_with_valid_cert(&self, name: &str) -> bool {
+        if self.is_retired(NodeId::from_name(name)) {
+            return false;
+        }
         if name == self.name {
             return !self.is_unstaged_or_removed();
         }

@@ -2,13 +2,14 @@
 //!
 //! The core limits only the totals. These quotas prevent a single user from exhausting those limits.
 
+use quorate_core::node::StateView;
 use quorate_model::limits::Limits;
 use quorate_runtime::{
     cluster::authorization::AccessRight,
     effect::node_io::{ClockReading, RequestId},
     message::Principal,
 };
-use quorate_wire::{Limit, Request, Response};
+use quorate_wire::{ErrorBody, Limit, Request, Response, RingRequest};
 
 use super::{
     HostState, OutgoingMessage, PendingRequest, ResponseRecipient,
@@ -46,6 +47,17 @@ impl RequestQuotas {
     }
 }
 
+/// A retired node only shows the ring, so that clients find the members, and serves `ring wait`. The error
+/// makes client libraries try another node.
+fn rejection_if_retired(view: StateView<'_>, request: &Request) -> Option<ErrorBody> {
+    let why = view.retirement()?.message;
+    let is_served = matches!(request, Request::Ring)
+        || matches!(request, Request::RingChange(ring) if ring.action == RingRequest::Transfers);
+    (!is_served).then(|| {
+        ErrorBody::overloaded(Limit::Draining, why).not_applied().with_advice("Try another node")
+    })
+}
+
 impl HostState {
     /// Passes a request to the node, and records the response's recipient. `op` is its label in metrics.
     pub(super) fn start_request(
@@ -74,8 +86,12 @@ impl HostState {
             audit: PendingAuditEntry::begin_for_request(view.access_rules(), from, &request),
             scope: PermissionRecheck::for_request(from, &request),
         };
-        if let Err(limit) = open.permit {
-            let response = Response::Error(overloaded_error(limit));
+        let rejection = match open.permit {
+            Err(limit) => Some(overloaded_error(limit)),
+            Ok(_) => rejection_if_retired(view, &request),
+        };
+        if let Some(error) = rejection {
+            let response = Response::Error(error);
             self.node.record_rejected_request(now, RequestId(id), from, &request, &response);
             self.outgoing.push(OutgoingMessage::Response(open, response));
             return;

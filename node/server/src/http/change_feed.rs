@@ -17,6 +17,7 @@ use axum::{
 use bytes::Bytes;
 use futures_util::stream;
 use quorate_client::Cursor;
+use quorate_runtime::message::Role;
 use quorate_wire::{ErrorBody, ErrorCode, FeedReply, FeedRequest, feed::WAIT_MS_MAX};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -34,7 +35,7 @@ use super::{
     shared_state::{HttpFrontend, HttpState},
     url_params::{KeyPath, parse_query, parse_timeout_ms, parse_wait},
 };
-use crate::{access::ConnectionHandle, memory::pool::Permit, view::data::ItemView};
+use crate::{access::ConnectionHandle, memory::pool::Permit, observe::audit, view::data::ItemView};
 
 /// Tells an `EventSource` to reconnect one second after its stream has ended.
 const SSE_RETRY_FIELD: &str = "retry: 1000\n\n";
@@ -60,7 +61,7 @@ pub(super) struct FeedParameters {
     wait: String,
     /// How long the request may take, such as `250ms`; `5s` by default.
     timeout: Option<String>,
-    /// The bearer token of a browser's `EventSource`, which cannot send headers.
+    /// The bearer token of a browser's `EventSource`, which cannot send headers. Not with the role `admin`.
     token: Option<String>,
 }
 
@@ -129,6 +130,12 @@ pub(super) async fn handle_feed_request(
         timeout_ms: parse_timeout_ms(params.timeout.as_deref())?.saturating_add(WAIT_MS_MAX),
     };
     let principal = web.principal_from_token(&headers)?;
+    if params.token.is_some() && principal.role == Role::Admin {
+        let message = "an admin token is not accepted in a URL, which proxies and browsers record. Use one \
+            from `quorate tls token --role read`, and revoke this one if it may have been logged";
+        audit::log_rejection(Some(&principal), "follow a feed", message);
+        return Err(ErrorBody::new(ErrorCode::Denied, message).into());
+    }
     let permit =
         (is_stream || wait_ms > 0).then(|| web.acquire_long_poll_permit(&principal)).transpose()?;
     let first = read_page(&web, &headers, &request).await;

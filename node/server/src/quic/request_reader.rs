@@ -104,7 +104,7 @@ impl RequestReader {
     }
 
     fn is_admin(&self) -> bool {
-        self.principal.role == Role::Admin && !self.principal.scoped
+        self.principal.role == Role::Admin && !self.host.access_table().is_confined(&self.principal)
     }
 
     /// Waits for the memory of the first requests in `frames`, and starts them. Rejects them at the

@@ -173,7 +173,9 @@ impl RedisSession {
             ServerCommand::Reset => Ok(self.on_reset()),
             ServerCommand::Role => Ok(cluster_emulation::on_role()),
             ServerCommand::Script => {
-                let role = self.principal()?.role;
+                let principal = self.principal()?;
+                let is_confined = frontend.host.access_table().is_confined(principal);
+                let role = principal.role.min(if is_confined { Role::Write } else { Role::Admin });
                 frontend.script_cache()?.on_script(&frontend.key_queues, user, role, args).await
             }
             ServerCommand::Select => self.on_select(&args[0]),

@@ -294,13 +294,12 @@ impl RedisSession {
 
     /// Waits for the next published message. After an error the connection must close. Cancel-safe.
     pub(super) async fn next_published_message(&mut self) -> Result<QueuedMessage, Reply> {
-        let depends_on_grant =
-            self.subscriber.is_subscribed() && self.user.as_ref().is_some_and(|user| user.scoped);
+        let is_subscribed = self.subscriber.is_subscribed();
         loop {
             // Biased: check access first, so that no message is delivered after its grant is revoked.
             tokio::select! {
                 biased;
-                Ok(()) = self.access_changes.changed(), if depends_on_grant => {
+                Ok(()) = self.access_changes.changed(), if is_subscribed => {
                     self.access_changes.mark_changed();
                 }
                 message = self.subscriber.next_message() => return Ok(message),

@@ -1,23 +1,28 @@
 //! `quorate access`: grants buckets to users, revokes credentials, and lists both.
 
+pub(crate) mod issued_credentials;
+
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
-use quorate_client::Client;
+use quorate_client::{
+    Client,
+    tls::{Identity, Role},
+};
 use quorate_server::{
     access::{bearer_token, user::certificate_id},
     view::text_formats::rfc3339,
 };
-use quorate_wire::{AccessChange, AccessReply, CredentialId, ErrorCode, Grant, Subject};
+use quorate_wire::{
+    AccessChange, AccessReply, AccessRules, CredentialId, ErrorCode, Grant, Subject,
+};
 use rustls::pki_types::{
     CertificateDer,
     pem::{self, PemObject as _},
 };
-use serde_json::json;
-use tokio::time::timeout;
+use serde_json::{Value, json};
 
 use crate::cli::{
     failure::Failure,
@@ -30,13 +35,12 @@ use crate::cli::{
 
 /// A lower bound on the length of an access token: the size of its signature.
 const TOKEN_BYTES_MIN: usize = 64;
-/// The timeout of the lookups that check for a mistyped name, so that they cannot block a revocation.
-const TYPO_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum AccessCommand {
-    /// Set the buckets that a user's scoped credentials can access, replacing earlier grants.
-    /// Without a pattern, remove all of the user's grants.
+    /// Confine a user to these buckets, with any credential. Replaces the user's earlier grant.
+    ///
+    /// Without a pattern, the user reaches no bucket. A user who has had a grant stays confined for good.
     #[command(after_help = examples(&["access grant shop --write 'shop-*' --read prices"]))]
     Grant {
         /// The name in the user's tokens and certificates.
@@ -48,7 +52,7 @@ pub(crate) enum AccessCommand {
         #[arg(long, value_name = "PATTERN", num_args = 1..)]
         write: Vec<String>,
     },
-    /// Revoke a user, a token or a certificate on all nodes.
+    /// Revoke a user, a token or a certificate. Succeeds once all nodes have confirmed it.
     #[command(after_help = examples(&[
         "access revoke shop",
         "access revoke --id 5f0c1e9a7b3d2c48",
@@ -57,13 +61,19 @@ pub(crate) enum AccessCommand {
     Revoke {
         #[command(flatten)]
         subject: RevocationTargetArgs,
-        /// Revoke even the credential that this command uses, or a user whose name looks like an id.
+        /// Revoke even the credential that this command uses, or a name or id that appears to be mistyped.
         #[arg(long)]
         yes: bool,
     },
     /// Undo a revocation. All credentials that it blocked become valid again.
-    #[command(after_help = examples(&["access reinstate shop"]))]
-    Reinstate(RevocationTargetArgs),
+    #[command(after_help = examples(&["access reinstate shop --not-leaked"]))]
+    Reinstate {
+        #[command(flatten)]
+        subject: RevocationTargetArgs,
+        /// Confirm that none of the user's tokens and certificates has leaked. Required for a user.
+        #[arg(long)]
+        not_leaked: bool,
+    },
     /// Show grants, revocations, and the credentials of connected clients.
     #[command(after_help = examples(&["access list"]))]
     List,
@@ -85,121 +95,105 @@ pub(crate) struct RevocationTargetArgs {
 }
 
 impl RevocationTargetArgs {
-    fn revocation_target(&self) -> Result<Subject, Failure> {
+    /// Returns the subject, and the name of the node if it is a node's certificate.
+    fn revocation_target(&self, cluster: u128) -> Result<(Subject, Option<String>), Failure> {
+        if let Some(file) = &self.cert {
+            let (id, owner) = read_certificate(file, cluster)?;
+            return Ok((Subject::Credential(id), (owner.role == Role::Node).then_some(owner.name)));
+        }
         let name = self.name.as_deref().unwrap_or_default().trim();
-        if name.starts_with(bearer_token::TOKEN_PREFIX) && name.len() > TOKEN_BYTES_MIN {
-            let id = bearer_token::unverified_token_id(name);
-            return id.map(Subject::Credential).ok_or_else(|| {
+        let subject = if let Some(id) = self.id {
+            Subject::Credential(id)
+        } else if name.starts_with(bearer_token::TOKEN_PREFIX) && name.len() > TOKEN_BYTES_MIN {
+            bearer_token::unverified_token_id(name).map(Subject::Credential).ok_or_else(|| {
                 Failure::usage(
                     "the token is incomplete or malformed; nothing was changed. Specify the whole \
                      token, its id with --id, or the name of its user",
                 )
-            });
-        }
-        Ok(match (&self.cert, self.id) {
-            (Some(file), _) => Subject::Credential(read_certificate_id(file)?),
-            (None, Some(id)) => Subject::Credential(id),
-            (None, None) => Subject::User(self.name.clone().unwrap_or_default()),
-        })
+            })?
+        } else {
+            Subject::User(name.to_owned())
+        };
+        Ok((subject, None))
     }
 }
 
-fn read_certificate_id(file: &Path) -> Result<CredentialId, Failure> {
+fn read_certificate(file: &Path, cluster: u128) -> Result<(CredentialId, Identity), Failure> {
     let bad = |why: &str| Failure::usage(format!("{}: {why}; nothing was changed", file.display()));
-    let mut ids = BTreeSet::new();
+    let mut found = BTreeMap::new();
     let unreadable =
         |error: pem::Error| bad(&format!("cannot read a certificate from the file ({error})"));
     for certificate in CertificateDer::pem_file_iter(file).map_err(unreadable)? {
         let certificate = certificate.map_err(unreadable)?;
         // Skip CA certificates: revoking one by mistake would succeed, but lock nobody out.
-        if quorate_client::tls::Identity::of(&certificate).is_ok() {
-            ids.extend(certificate_id(&certificate));
-        }
+        found.extend(certificate_id(&certificate).zip(Identity::of(&certificate).ok()));
     }
-    if ids.len() > 1 {
-        let all: Vec<_> = ids.iter().map(ToString::to_string).collect();
+    if found.len() > 1 {
+        let all: Vec<_> = found.keys().map(ToString::to_string).collect();
         let all = comma_list(&all);
         return Err(bad(&format!(
-            "the file contains several certificates; revoke each one with --id: {all}"
+            "the file contains several certificates; revoke each one with --yes --id: {all}"
         )));
     }
-    ids.pop_first().ok_or_else(|| bad("this is not the certificate of a user or a node"))
-}
-
-/// Returns a warning if `name` may not be a user. Rejects a credential id, unless `is_confirmed`.
-///
-/// An unknown name is not an error, because the cluster has no list of issued credentials.
-async fn unknown_user_warning(
-    client: &Client,
-    name: &str,
-    is_confirmed: bool,
-) -> Result<Option<String>, Failure> {
-    if !is_confirmed && name.parse::<CredentialId>().is_ok_and(|id| id != CredentialId::None) {
-        return Err(Failure::usage(format!(
-            "{name} looks like an id; nothing was changed: use --id {name}, or --yes if it is a user's name"
-        )));
+    match found.pop_first() {
+        Some((id, owner)) if owner.cluster == cluster => Ok((id, owner)),
+        Some(_) => {
+            Err(bad("the certificate is of another cluster; select that one with --profile"))
+        }
+        None => Err(bad("this is not the certificate of a user or a node")),
     }
-    let admin = client.admin();
-    let (status, access) = tokio::join!(
-        timeout(TYPO_CHECK_TIMEOUT, admin.status()),
-        timeout(TYPO_CHECK_TIMEOUT, admin.access())
-    );
-    let (Ok(Ok(status)), Ok(Ok(access))) = (status, access) else {
-        return Ok(Some(format!(
-            "could not check that {name} is a user; to revoke a node, use --cert"
-        )));
-    };
-    if status.nodes.iter().any(|node| node.name == name) {
-        return Ok(Some(format!(
-            "the node {name} is NOT revoked, only users of that name; revoke its node.pem with --cert"
-        )));
-    }
-    let is_known = access.rules.grants.contains_key(name)
-        || access.rules.revoked_users.contains(name)
-        || access.in_use.iter().any(|used| used.user == name);
-    Ok((!is_known).then(|| {
-        format!(
-            "no grant or connection of {name} was found; if the name is wrong, undo this with \
-             `access reinstate {name}` and look up the name with `access list`"
-        )
-    }))
 }
 
-/// Returns a warning if the id is neither in use nor revoked. The cluster has no list of issued credentials.
-async fn unknown_credential_warning(client: &Client, id: CredentialId) -> Option<String> {
-    let is_known = matches!(
-        timeout(TYPO_CHECK_TIMEOUT, client.admin().access()).await,
-        Ok(Ok(access)) if access.rules.revoked_credentials.contains(&id)
-            || access.in_use.iter().any(|used| used.id == id)
-    );
-    (!is_known).then(|| {
-        format!(
-            "no connection with the id {id} was found, so it is unknown whether this credential exists. If \
-             the id is mistyped, the intended credential still works; compare it with `access list`"
-        )
-    })
-}
-
-/// Returns a warning if the cluster has no revocation of `subject` to undo.
-async fn not_revoked_warning(client: &Client, subject: &Subject) -> Option<String> {
-    let access = timeout(TYPO_CHECK_TIMEOUT, client.admin().access()).await;
-    let rules = access.ok()?.ok()?.rules;
-    let is_revoked = match subject {
+fn is_revoked(rules: &AccessRules, subject: &Subject) -> bool {
+    match subject {
         Subject::User(name) => rules.revoked_users.contains(name),
         Subject::Credential(id) => rules.revoked_credentials.contains(id),
+    }
+}
+
+/// Rejects a name or id that is known neither here nor in the cluster. If it is mistyped, its revocation
+/// would succeed, and lock nobody out.
+async fn check_is_known(client: &Client, subject: &Subject) -> Result<(), Failure> {
+    if issued_credentials::was_issued_here(subject) {
+        return Ok(());
+    }
+    let AccessReply { rules, in_use, .. } = client.admin().access().await?;
+    let is_known = match subject {
+        Subject::User(name) => {
+            rules.grants.contains_key(name) || in_use.iter().any(|used| used.user == *name)
+        }
+        Subject::Credential(id) => in_use.iter().any(|used| used.id == *id),
     };
-    (!is_revoked).then(|| {
-        format!(
-            "the cluster had not revoked {subject}; check the spelling, and revoked_tokens in each node.toml"
-        )
-    })
+    if is_known || is_revoked(&rules, subject) {
+        return Ok(());
+    }
+    let advice = match subject {
+        Subject::User(name) if name.parse::<CredentialId>().is_ok() => {
+            format!("If this is an id, use `quorate access revoke --id {name}`")
+        }
+        Subject::User(name) if is_node(client, name).await => {
+            format!(
+                "To revoke the node {name}, use `quorate access revoke --cert` with its node.pem"
+            )
+        }
+        Subject::User(_) | Subject::Credential(_) => {
+            "Check the spelling with `quorate access list`".to_owned()
+        }
+    };
+    Err(Failure::usage(format!(
+        "{subject} has no grant or connection, and was not issued on this machine; nothing was revoked. \
+         {advice}. To revoke it anyway, add --yes"
+    )))
+}
+
+async fn is_node(client: &Client, name: &str) -> bool {
+    let status = client.admin().status().await;
+    status.is_ok_and(|status| status.nodes.iter().any(|node| node.name == name))
 }
 
 /// Extends the error of a failed revocation with advice on how to revoke without a majority.
-fn with_revocation_advice(mut failure: Failure, change: &AccessChange) -> Failure {
-    if let AccessChange::Revoke { subject, .. } = change
-        && !matches!(failure.code, ErrorCode::Denied | ErrorCode::InvalidArgument)
-    {
+fn with_revocation_advice(mut failure: Failure, subject: &Subject) -> Failure {
+    if !matches!(failure.code, ErrorCode::Denied | ErrorCode::InvalidArgument) {
         let ids = match subject {
             Subject::Credential(id) => format!("\"{id}\""),
             Subject::User(name) => format!(
@@ -223,77 +217,104 @@ impl AccessCommand {
         client: &Client,
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
-        let change = match self {
-            Self::List => return print_access_rules(&client.admin().access().await?, out),
-            Self::Grant { name, read, write } => AccessChange::Grant {
-                user: name.clone(),
-                grant: Grant { read: read.clone(), write: write.clone() },
-            },
-            Self::Revoke { subject, yes } => {
-                AccessChange::Revoke { subject: subject.revocation_target()?, even_own: *yes }
+        match self {
+            Self::List => print_access_rules(&client.admin().access().await?, out),
+            Self::Grant { name, read, write } => {
+                let grant = Grant { read: read.clone(), write: write.clone() };
+                let change = AccessChange::Grant { user: name.clone(), grant };
+                let reply = client.admin().change_access(change).await?;
+                let json = json!({ "user": name, "read": read, "write": write });
+                let (read, write) = (comma_list(read), comma_list(write));
+                let done = format!("granted to {name}: write {write}; read {read}");
+                print_change(json, vec![done], &reply.unconfirmed, out)
             }
-            Self::Reinstate(subject) => AccessChange::Reinstate(subject.revocation_target()?),
-        };
-        let warning =
-            if let AccessChange::Revoke { subject: Subject::User(name), even_own } = &change {
-                Box::pin(unknown_user_warning(client, name, *even_own)).await?
-            } else if let Self::Revoke { subject, .. } = self
-                && subject.cert.is_none()
-                && let Subject::Credential(id) = subject.revocation_target()?
-            {
-                Box::pin(unknown_credential_warning(client, id)).await
-            } else if let AccessChange::Reinstate(subject) = &change {
-                Box::pin(not_revoked_warning(client, subject)).await
-            } else {
-                None
-            };
-        let unconfirmed = client
-            .admin()
-            .change_access(change.clone())
-            .await
-            .map_err(|error| with_revocation_advice(error.into(), &change))?
-            .unconfirmed;
-        let (mut json, done) = match change {
-            AccessChange::Grant { user, grant: Grant { read, write } } => (
-                json!({ "user": user, "read": read, "write": write }),
-                format!(
-                    "granted to {user}: write {}; read {}",
-                    comma_list(&write),
-                    comma_list(&read)
-                ),
-            ),
-            AccessChange::Revoke { subject, .. } => {
-                (json!({ "revoked": subject }), format!("revoked {subject}"))
+            Self::Revoke { subject, yes } => Box::pin(revoke(client, subject, *yes, out)).await,
+            Self::Reinstate { subject, not_leaked } => {
+                let (subject, _) = subject.revocation_target(client.cluster())?;
+                Box::pin(reinstate(client, subject, *not_leaked, out)).await
             }
-            AccessChange::Reinstate(subject) => (
-                json!({ "reinstated": subject }),
-                match subject {
-                    Subject::User(_) => {
-                        format!("reinstated {subject}; its scoped credentials need a new grant")
-                    }
-                    Subject::Credential(_) => format!("reinstated {subject}"),
-                },
-            ),
-        };
-        json["unconfirmed"] = json!(unconfirmed);
-        if let Some(warning) = &warning {
-            json["warning"] = json!(warning);
         }
-        out.print(json, || {
-            let confirmation = if unconfirmed.is_empty() {
-                "all nodes have confirmed".to_owned()
-            } else {
-                format!(
-                    "not confirmed by {}: these nodes enforce the old rules until they can reach \
-                     the rest of the cluster",
-                    comma_list(&unconfirmed)
-                )
-            };
-            let mut lines = vec![done, confirmation];
-            lines.extend(warning.map(|text| format!("warning: {text}")));
-            lines
-        })
     }
+}
+
+async fn revoke(
+    client: &Client,
+    target: &RevocationTargetArgs,
+    is_confirmed: bool,
+    out: &mut CommandOutput,
+) -> Result<(), Failure> {
+    let (subject, node) = target.revocation_target(client.cluster())?;
+    let with_advice = |failure| with_revocation_advice(failure, &subject);
+    let is_typed = target.id.is_some() || matches!(subject, Subject::User(_));
+    if is_typed && !is_confirmed {
+        check_is_known(client, &subject).await.map_err(with_advice)?;
+    }
+    let change = AccessChange::Revoke { subject: subject.clone(), even_own: is_confirmed };
+    let reply = client.admin().change_access(change).await;
+    let mut unconfirmed = reply.map_err(|error| with_advice(error.into()))?.unconfirmed;
+    // A node that has been locked out cannot confirm that.
+    unconfirmed.retain(|name| Some(name) != node.as_ref());
+    if !unconfirmed.is_empty() {
+        let message = format!(
+            "the revocation of {subject} is committed, but not yet in force on {}. Those nodes apply it \
+             when they reach the cluster again; repeat this command to check. Until then, stop them, or use \
+             revoked_tokens in their node.toml",
+            comma_list(&unconfirmed)
+        );
+        let details = json!({ "unconfirmed": unconfirmed });
+        return Err(Failure { details, ..Failure::new(ErrorCode::UnknownOutcome, message) });
+    }
+    print_change(json!({ "revoked": subject }), vec![format!("revoked {subject}")], &[], out)
+}
+
+async fn reinstate(
+    client: &Client,
+    subject: Subject,
+    has_not_leaked: bool,
+    out: &mut CommandOutput,
+) -> Result<(), Failure> {
+    let rules = client.admin().access().await?.rules;
+    if !is_revoked(&rules, &subject) {
+        let warning = format!(
+            "the cluster had not revoked {subject}; check the spelling, and revoked_tokens in each node.toml"
+        );
+        let json = json!({ "reinstated": subject, "unconfirmed": [], "warning": warning });
+        return out.print(json, || vec![format!("warning: {warning}")]);
+    }
+    let mut lines = vec![format!("reinstated {subject}")];
+    if let Subject::User(name) = &subject {
+        if !has_not_leaked {
+            return Err(Failure::usage(format!(
+                "all old tokens and certificates of {name} would be valid again; nothing was changed. Give \
+                 the application a new name with `quorate access grant` and `quorate tls token`. If none \
+                 has leaked, or each leaked one is revoked by its id, add --not-leaked"
+            )));
+        }
+        if rules.grants.contains_key(name) {
+            lines.push(format!("{name} reaches no bucket until it gets a new grant"));
+        }
+    }
+    let reply = client.admin().change_access(AccessChange::Reinstate(subject.clone())).await?;
+    print_change(json!({ "reinstated": subject }), lines, &reply.unconfirmed, out)
+}
+
+fn print_change(
+    mut json: Value,
+    mut lines: Vec<String>,
+    unconfirmed: &[String],
+    out: &mut CommandOutput,
+) -> Result<(), Failure> {
+    json["unconfirmed"] = json!(unconfirmed);
+    lines.push(if unconfirmed.is_empty() {
+        "all nodes have confirmed".to_owned()
+    } else {
+        format!(
+            "not confirmed by {}: these nodes enforce the old rules until they can reach the rest of the \
+             cluster",
+            comma_list(unconfirmed)
+        )
+    });
+    out.print(json, || lines)
 }
 
 fn comma_list(words: &[String]) -> String {

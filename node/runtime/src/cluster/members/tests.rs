@@ -247,6 +247,39 @@ fn member_list_from_before_a_rejoin_does_not_mark_node_as_empty() {
 }
 
 #[test]
+fn node_that_has_left_and_is_empty_is_heard_only_about_itself() {
+    use crate::message::{
+        RpcId,
+        ring_change::{RingChangeProgress, RingMessage},
+    };
+
+    let mut shared = shared_state(4);
+    let SharedState { cluster, out, .. } = &mut shared;
+    let before = cluster.adopt_config(&Arc::new(stable_config(&cluster.config, &[1, 2, 3])));
+    cluster.sync_pending_members_with_ring(out, &before);
+    let (left, epoch) = (node_id(4), cluster.config.epoch.get());
+    let ring = |message| Message::Ring { id: RpcId(0), message };
+    let report = |is_cleaned_up| RingChangeProgress { epoch, is_cleaned_up, ..Default::default() };
+    let claim = |is_cleaned_up| ring(RingMessage::ProgressReport(report(is_cleaned_up)));
+    let privileged = [
+        Message::Status { id: RpcId(1) },
+        Message::Members { members: records_to_bytes(&[]) },
+        ring(RingMessage::ClusterConfig(cluster.config.to_bytes().into())),
+    ];
+    let are_heard = |cluster: &Cluster, from| {
+        privileged.clone().map(|message| cluster.trusted_part(from, message).is_some())
+    };
+    assert_eq!(are_heard(cluster, left), [true; 3], "it may still have to hand off data");
+
+    cluster.record_whether_empty(out, left, &report(true));
+    assert_eq!(are_heard(cluster, left), [false; 3]);
+    assert_eq!(are_heard(cluster, node_id(3)), [true; 3]);
+    assert_eq!(cluster.trusted_part(left, claim(false)), Some(claim(true)));
+    cluster.staged_joins.insert(left);
+    assert_eq!(are_heard(cluster, left), [true; 3]);
+}
+
+#[test]
 fn member_list_marks_empty_nodes() {
     let mut shared = shared_state(3);
     let SharedState { cluster, out, .. } = &mut shared;

@@ -1,9 +1,10 @@
-//! Saves grants and revocations in a backup, and restores them. A restore never removes a revocation.
+//! Saves grants and revocations in a backup, and restores them. A restore never removes a revocation, and
+//! never leaves a user unconfined who had a grant in this cluster.
 
 use std::{iter, time::Duration};
 
 use quorate_client::Client;
-use quorate_wire::{AccessChange, AccessRules, ErrorCode, Subject};
+use quorate_wire::{AccessChange, AccessRules, ErrorCode, Grant, Subject};
 use serde::Serialize;
 
 use crate::cli::{
@@ -73,7 +74,13 @@ pub(super) fn any_grant_covers_bucket(rules: &AccessRules, bucket: &str) -> bool
 
 impl AccessRestorePlan {
     /// Plans the changes from the cluster's access rules to the backup's, with revocations first.
-    pub(super) fn new(saved: &AccessRules, current: &AccessRules, scope: RulesToRestore) -> Self {
+    /// `is_same_cluster` is true if the backup is of this cluster, or of a lost one with the same id.
+    pub(super) fn new(
+        saved: &AccessRules,
+        current: &AccessRules,
+        scope: RulesToRestore,
+        is_same_cluster: bool,
+    ) -> Self {
         let mut plan = Self::default();
         let is_missing = |subject: &Subject| match subject {
             Subject::User(user) => !current.revoked_users.contains(user),
@@ -87,13 +94,25 @@ impl AccessRestorePlan {
                 plan.changes.push(AccessChange::Revoke { subject, even_own: false });
             }
         }
-        let grants = saved.grants.iter().filter(|(user, grant)| {
-            !current.revoked_users.contains(*user) && current.grants.get(*user) != Some(grant)
-        });
-        for (user, grant) in grants {
-            if scope == RulesToRestore::Everything {
+        for (user, grant) in &saved.grants {
+            let is_revoked =
+                current.revoked_users.contains(user) || saved.revoked_users.contains(user);
+            let existing = current.grants.get(user);
+            if !is_revoked && existing != Some(grant) && scope == RulesToRestore::Everything {
                 plan.changes.push(AccessChange::Grant { user: user.clone(), grant: grant.clone() });
-            } else {
+                continue;
+            }
+            // The user's credentials are valid here, and would reach every bucket without an entry.
+            let must_confine =
+                existing.is_none() && (is_same_cluster || scope == RulesToRestore::Everything);
+            if must_confine {
+                plan.changes
+                    .push(AccessChange::Grant { user: user.clone(), grant: Grant::default() });
+            }
+            if !is_revoked
+                && existing != Some(grant)
+                && !(must_confine && *grant == Grant::default())
+            {
                 plan.warnings.push(format!(
                     "the grant of {user} differs from the backup; use --grants to restore it"
                 ));
@@ -141,6 +160,9 @@ impl AccessRestorePlan {
         let lines = self.changes.iter().filter_map(|change| match change {
             AccessChange::Revoke { subject, .. } => {
                 Some(format!("access: {subject} {would}revoked"))
+            }
+            AccessChange::Grant { user, grant } if *grant == Grant::default() => {
+                Some(format!("access: user {user:?} {would}confined to no bucket"))
             }
             AccessChange::Grant { user, .. } => {
                 Some(format!("access: grant of {user} {would}restored"))
