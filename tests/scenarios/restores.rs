@@ -151,6 +151,25 @@ fn restore_needs_current_context_and_applies_once() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
+fn only_one_of_concurrent_restores_through_different_nodes_applies() {
+    for mode in EVENTUAL_MODES {
+        let mut key = RestoreFixture::new(mode, Options { nodes: 3, ..Options::fault_free(1) });
+        let started = [(0, 100), (1, 200), (2, 300)].map(|(node, number)| {
+            let request = Request::Restore(key.request(number, None));
+            (key.cluster.start_admin(node, request, TIMEOUT_MS), number)
+        });
+        let mut applied = started.to_vec();
+        applied.retain(|(serial, _)| {
+            matches!(key.cluster.await_admin(*serial), Some(Response::Written(_)))
+        });
+        assert_eq!(applied.len(), 1, "{mode}");
+        key.assert_restored(0, applied[0].1);
+        key.cluster.finish();
+    }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn identical_restores_across_network_partition_apply_once() {
     for mode in EVENTUAL_MODES {
         let sites = SiteOptions::of(&[3, 3], "eu=3,us=3", "eu=3");
@@ -185,15 +204,16 @@ fn batched_restore_applies_once_when_retried() {
             writes: vec![write.clone()],
             timeout_ms: TIMEOUT_MS,
         });
-        for node in 0..2 {
+        let mut written = 0;
+        for node in [0, 1, 2, 0, 1, 2] {
             let Some(Response::WriteBatch(reply)) =
                 key.cluster.request(node, batch.clone(), TIMEOUT_MS)
             else {
                 panic!("the batch failed")
             };
-            let is_written = matches!(reply.outcomes[..], [BatchWriteOutcome::Written(_)]);
-            assert_eq!(is_written, node == 0 && mode != Mode::Strong, "{mode}");
+            written += u8::from(matches!(reply.outcomes[..], [BatchWriteOutcome::Written(_)]));
         }
+        assert_eq!(written, u8::from(mode != Mode::Strong), "{mode}");
         write.resent = true;
         key.send(2, Request::Restore(write)).unwrap();
         key.assert_restored(1, 100);

@@ -30,7 +30,7 @@ use crate::{
     routing::{connection_pool::Pool, lost_writes::Loss, routing_table::RoutingTarget},
 };
 use quorate_wire::{
-    Condition, ErrorBody, ErrorCode, Frame, Limit, Request, Response, RingReply, WriteReply,
+    Cause, Condition, ErrorBody, ErrorCode, Frame, Limit, Request, Response, RingReply, WriteReply,
 };
 
 /// An operation fails after this many errors that may be specific to the node that returned them.
@@ -346,6 +346,15 @@ impl RetryState<'_> {
         let policy = RetryDecision::for_error_code(body.code);
         if policy == RetryDecision::Never {
             self.queue.record_operation_served();
+        }
+        // A node that is cut off rejects the reads of a backup at once. It would attract more of them, and
+        // they would use up the retry budget.
+        if body.cause == Some(Cause::ReadQuorum)
+            && (matches!(&*self.request, Request::Get(get) if get.coverage.is_some())
+                || matches!(&*self.request, Request::Keys(keys) if keys.coverage.is_some()))
+            && let Some(link) = self.tried.last().filter(|_| !self.pool.is_pinned_to_node())
+        {
+            link.mark_draining(Instant::now());
         }
         let is_overloaded = body.code == ErrorCode::Overloaded;
         let is_unknown = body.code == ErrorCode::UnknownOutcome;
@@ -692,7 +701,7 @@ const fn is_get_put_or_delete(request: &Request) -> bool {
 fn write_policy(request: &Request) -> SelectionPolicy {
     if matches!(request, Request::WriteBatch(_)) {
         SelectionPolicy::FirstReplica
-    } else if matches!(request, Request::Delete(_))
+    } else if matches!(request, Request::Delete(_) | Request::Restore(_))
         || matches!(request, Request::Put(put) if put.condition != Condition::None)
     {
         SelectionPolicy::FirstEvenIfBusy

@@ -3,6 +3,7 @@
 mod backup;
 mod batcher;
 mod change_feed;
+mod existing_values;
 mod export;
 mod import;
 pub(super) mod progress;
@@ -27,6 +28,7 @@ pub(crate) enum BulkCommand {
     #[command(after_help = examples(&[
         "import default default.jsonl",
         "import default users.jsonl --key id",
+        "import default users.jsonl --key id --replace",
         "import prices prices.jsonl --key id --swap",
         "import orders orders.jsonl --key customer --sort date",
         "import drafts drafts.jsonl --key page --sort revision --sort-width 10",

@@ -1,6 +1,14 @@
 //! Series of backups in directories: `backup --auto`, `backup list`, `backup prune` and `restore --before`.
 
-use std::{collections::BTreeMap, fs, os::unix::fs::symlink, path::PathBuf};
+#[cfg(feature = "object-store")]
+mod cloud_stores;
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+};
 
 use quorate_harness::{DevCluster, cli_output::export, parse_output, spawn, words};
 use serde_json::{Value, json};
@@ -26,6 +34,14 @@ fn edit_manifest(file: PathBuf, change: impl FnOnce(&mut Value)) {
     manifest["checksum"].take();
     change(&mut manifest);
     fs::write(file, manifest.to_string()).unwrap();
+}
+
+/// Changes one bit of the backup's records, so that only reading them shows the corruption.
+fn flip_bit(backup: &Path) {
+    let file = backup.join("default.1.jsonl.gz");
+    let mut bytes = fs::read(&file).unwrap();
+    bytes[20] ^= 1;
+    fs::write(file, bytes).unwrap();
 }
 
 fn cluster_with_key() -> DevCluster {
@@ -181,6 +197,65 @@ fn prune_does_not_count_chains_that_lack_data() {
 }
 
 #[test]
+fn prune_and_auto_backup_read_the_records_that_they_rely_on() {
+    let dev = cluster_with_key();
+    let all = [FULL; 3].map(|options| back_up(&dev, options));
+    let names = listed(&dev, "name");
+    flip_bit(&all[2]);
+    let pruned = dev.run(&words(PRUNE));
+    assert_eq!((pruned.exit, &pruned.json["damaged"]), (1, &json!([names[2]])));
+    assert_eq!(listed(&dev, "name"), names);
+
+    back_up(&dev, "");
+    assert_eq!(listed(&dev, "base"), [""; 4], "a corrupt backup is no base");
+    assert_eq!(dev.run(&words(PRUNE)).json["deleted"], json!([names[0]]));
+}
+
+#[test]
+fn partial_backups_neither_replace_others_nor_advance_the_kept_period() {
+    let dev = cluster_with_key();
+    let back_up_on = |day: u8, unreadable: &[&str]| {
+        edit_manifest(back_up(&dev, FULL).join("backup.json"), |manifest| {
+            manifest["ended"] = json!(format!("2001-01-{day:02}T00:00:00Z"));
+            manifest["buckets"][0]["unreadable"] = json!(unreadable);
+        });
+    };
+    for day in 1..=4 {
+        back_up_on(day, &[]);
+    }
+    for day in [20, 21] {
+        back_up_on(day, &["aw=="]);
+    }
+    let names = listed(&dev, "name");
+    assert_eq!(dev.ok(&words("backup prune root --keep 5d --yes")).json["deleted"], json!([]));
+    assert_eq!(dev.ok(&words(PRUNE)).json["deleted"], json!([names[1], names[0]]));
+}
+
+#[test]
+fn prune_keeps_what_the_operator_has_named_and_its_bases() {
+    let dev = cluster_with_key();
+    let [base, on_base] = [FULL, ""].map(|options| back_up(&dev, options));
+    dev.ok(&["backup", "root/incremental", "--since", base.to_str().unwrap()]);
+    dev.ok(&words("backup root/full"));
+    let on_named = back_up(&dev, "");
+    let renamed = base.with_file_name("renamed");
+    fs::rename(back_up(&dev, FULL), &renamed).unwrap();
+    dev.ok(&words("backup root/2002-01-01T00-00-00.000Z"));
+    let empty = base.with_file_name("2001-01-01T00-00-00Z");
+    fs::create_dir(&empty).unwrap();
+    back_up(&dev, FULL);
+    dev.ok(&words(PRUNE));
+    assert!(on_named.exists(), "named backups replace no others");
+
+    back_up(&dev, FULL);
+    dev.ok(&words(PRUNE));
+    assert!(!on_base.exists() && !on_named.exists() && empty.exists());
+    for name in ["incremental", "full", "renamed", "2002-01-01T00-00-00.000Z"] {
+        assert_eq!(dev.ok(&words(&format!("backup verify root/{name}"))).json["keys"], 1);
+    }
+}
+
+#[test]
 fn backups_of_fewer_buckets_replace_a_chain_only_after_a_drop() {
     let dev = cluster_with_key();
     dev.ok(&words("bucket create more"));
@@ -247,14 +322,14 @@ fn resumed_auto_backup_includes_new_bucket() {
 #[test]
 fn prune_keeps_base_that_is_needed_through_backup_outside_series() {
     let dev = cluster_with_key();
-    fs::create_dir(dev.dir.path().join("root")).unwrap();
-    dev.ok(&words("backup root/a"));
-    dev.ok(&words("backup outside --since root/a"));
-    dev.ok(&words("backup root/b --since outside --base root/a"));
+    back_up(&dev, "");
+    let base = format!("root/{}", listed(&dev, "name")[0]);
+    dev.ok(&words(&format!("backup outside --since {base}")));
+    dev.ok(&words(&format!("backup root/b --since outside --base {base}")));
     back_up(&dev, FULL);
     back_up(&dev, FULL);
     dev.ok(&words(PRUNE));
-    let verified = dev.ok(&words("backup verify root/b --base outside --base root/a"));
+    let verified = dev.ok(&words(&format!("backup verify root/b --base outside --base {base}")));
     assert_eq!(verified.json["keys"], 1);
 }
 

@@ -27,7 +27,7 @@ fn counters_import_from_csv_and_restore_with_expiry() {
     assert_eq!([value("anna"), value("ben")], ["7", "-2"]);
 
     dev.ok(&words("bucket set quota --ttl 1h"));
-    let csv = words("quota --format csv --key name");
+    let csv = words("quota --format csv --key name --replace");
     let mixed = import(&dev, &csv, b"used,name\n30,anna\n1.5,ben\n").json;
     assert_eq!([&mixed["imported"], &mixed["failed"]], [1, 1]);
     let ambiguous = import(&dev, &csv, b"used,name,age\n1,anna,2\n");
@@ -48,11 +48,11 @@ fn counters_import_from_csv_and_restore_with_expiry() {
 
 #[test]
 #[ignore = "second tier"]
-fn repeated_import_renews_ttl_and_overwrites_changes() {
+fn repeated_import_renews_ttl_and_replaces_changes() {
     let dev = DevCluster::shared();
     for mode in ["siblings", "lww", "strong"] {
         let again = || {
-            assert_eq!(import(&dev, &[mode], b"price\t12\n").json["imported"], 1);
+            assert_eq!(import(&dev, &[mode, "--replace"], b"price\t12\n").json["imported"], 1);
             let exported = dev.ok(&["export", mode]);
             assert_eq!(exported.values(), ["12"], "{mode}");
             exported.json["siblings"][0]["expires_at_ms"].as_u64()
@@ -70,6 +70,94 @@ fn repeated_import_renews_ttl_and_overwrites_changes() {
         dev.ok(&["bucket", "set", mode, "--ttl", "1h"]);
         let first = again().unwrap();
         assert!(again().unwrap() > first, "{mode}");
+    }
+}
+
+/// Checks that the bucket's key `k` is overwritten only with `--replace`, and that imports can be repeated.
+fn check_replaces_only_on_request(dev: &DevCluster, bucket: &str, mode: &str, is_export: bool) {
+    let value = |n: u8| if mode == "document" { format!(r#"{{"n":{n}}}"#) } else { n.to_string() };
+    let run = |args: &[&str], lines: &[(&str, u8)]| {
+        let lines = lines.iter().map(|(key, n)| {
+            // A document is stored without the space.
+            let value = value(*n).replace(':', ": ");
+            if is_export {
+                format!("{}\n", json!({ "key": key, "siblings": [{ "value": value }] }))
+            } else {
+                format!("{key}\t{value}\n")
+            }
+        });
+        let CliResult { exit, json } = import(dev, args, lines.collect::<String>().as_bytes());
+        assert_eq!(exit != 0, json.to_string().contains("--replace"), "{bucket}: {json}");
+        let stored = dev.ok(&["get", bucket, "k"]).values().concat();
+        (json["imported"].as_u64().unwrap(), json["failed"].as_u64().unwrap(), stored)
+    };
+    for _ in 0..2 {
+        assert_eq!(run(&[bucket], &[("k", 1), ("a", 1), ("k", 2)]), (3, 0, value(2)), "{bucket}");
+    }
+    let others = [("k", 3), ("b", 1), ("k", 4)];
+    assert_eq!(run(&[bucket], &others), (1, 2, value(2)), "{bucket}");
+    assert_eq!(run(&[bucket, "--replace"], &others), (3, 0, value(4)), "{bucket}");
+    assert_eq!(run(&[bucket], &[("k", 1)]), (0, 1, value(4)), "{bucket}");
+}
+
+#[test]
+fn import_replaces_different_value_only_on_request() {
+    let dev = DevCluster::shared();
+    for mode in ["siblings", "lww", "strong", "counter", "document"] {
+        for is_export in [false, true] {
+            let bucket = format!("replace-{mode}-{is_export}");
+            dev.ok(&["bucket", "create", &bucket, "--mode", mode]);
+            check_replaces_only_on_request(&dev, &bucket, mode, is_export);
+        }
+    }
+}
+
+#[test]
+fn repeated_import_renews_ttl_and_deleted_keys_without_replace() {
+    let dev = DevCluster::shared();
+    for mode in ["siblings", "lww", "strong", "counter", "document"] {
+        let bucket = &format!("renew-{mode}")[..];
+        dev.ok(&["bucket", "create", bucket, "--mode", mode]);
+        let line = if mode == "document" { "k\t{\"n\":1}" } else { "k\t1" };
+        let again = || {
+            import(&dev, &[bucket], line.as_bytes()).result().unwrap();
+            let exported = dev.ok(&["export", bucket]);
+            assert_eq!(exported.values(), [&line[2..]], "{mode}");
+            exported.json["siblings"][0]["expires_at_ms"].as_u64()
+        };
+        again();
+        dev.ok(&["delete", bucket, "k"]);
+        assert_eq!(again(), None);
+        dev.ok(&["bucket", "set", bucket, "--ttl", "1h"]);
+        assert!(again().is_some(), "{mode}");
+    }
+}
+
+#[test]
+fn failed_or_expired_line_does_not_let_later_line_replace_a_value() {
+    let dev = DevCluster::shared();
+    dev.ok(&words("bucket create guarded --value-bytes-max 5"));
+    dev.ok(&words("put guarded k mine"));
+    let expired = r#"{"key":"k","siblings":[{"value":"old","expires_at_ms":5}]}"#;
+    let deletion = r#"{"key":"k","siblings":[]}"#;
+    for input in ["k\ttoo long\nk\tnew", &format!("{expired}\n{deletion}")] {
+        let done = import(&dev, &["guarded"], input.as_bytes());
+        assert!(done.json.to_string().contains("--replace"), "{done:?}");
+        assert_eq!(dev.ok(&words("get guarded k")).values(), ["mine"]);
+    }
+}
+
+#[test]
+fn rdb_import_replaces_different_value_only_on_request() {
+    let dev = DevCluster::shared();
+    dev.ok(&words("bucket create snapshot --mode strong"));
+    dev.ok(&words("put snapshot string mine"));
+    for (options, failed, value) in
+        [("snapshot", 1, "mine"), ("snapshot --replace", 0, "hello"), ("snapshot", 0, "hello")]
+    {
+        let done = import(&dev, &words(options), RDB_SNAPSHOT).json;
+        assert_eq!(done["failed"], failed, "{done}");
+        assert_eq!(dev.ok(&words("get snapshot string")).values(), [value]);
     }
 }
 
@@ -129,7 +217,7 @@ fn import_warns_about_suspicious_rows_with_line_number() {
         ("csv", "k,s,v\na,1,x\na,2,\"x\na,3,5\"\n", "stray quotes"),
         ("tsv", "k\ts\na\tb\na\t\"c\"\n", "no quoting"),
     ] {
-        let line = format!("import doubts - --key k --sort s --format {format}");
+        let line = format!("import doubts - --key k --sort s --format {format} --replace");
         let output = dev.run_with_stdin(&words(&line), table.as_bytes());
         let printed = String::from_utf8_lossy(&output.stderr);
         assert!(
@@ -206,7 +294,7 @@ fn rdb_import_preserves_redis_types_and_expiry() {
     assert!(dev.output(&["keys", "redis"]).stdout.is_empty());
 
     dev.ok(&words("put redis string older"));
-    let CliResult { exit, json } = import_file(RDB_SNAPSHOT, &["redis"]);
+    let CliResult { exit, json } = import_file(RDB_SNAPSHOT, &["redis", "--replace"]);
     assert_eq!(exit, 2, "the stream was not imported");
     assert_eq!([&json["imported"], &json["failed"]], [19, 0], "{json}");
     let left_out = json["left_out"].as_array().unwrap().iter();
@@ -256,7 +344,7 @@ fn batched_import_handles_existing_duplicate_and_invalid_keys() {
         input[3] = format!("3\t{{\"n\":\"{}\"}}", "x".repeat(100));
         input.push("2\t{\"n\":-2}".to_owned());
         for _ in 0..2 {
-            let report = import(&dev, &[bucket], input.join("\n").as_bytes()).json;
+            let report = import(&dev, &[bucket, "--replace"], input.join("\n").as_bytes()).json;
             assert_eq!([&report["imported"], &report["failed"]], [300, 1]);
             assert_eq!(report["errors"][0]["line"], 4);
             for (key, n) in [("1", 1), ("2", -2), ("299", 299)] {

@@ -22,7 +22,7 @@ fn numeric_index_reports_skipped_values_until_reimport() {
     assert!(found.stdout.is_empty());
     assert!(String::from_utf8_lossy(&found.stderr).contains("--skipped"));
 
-    assert_eq!(import("--key id --number card")["errors"][0]["line"], 5);
+    assert_eq!(import("--key id --number card --replace")["errors"][0]["line"], 5);
     assert_eq!(keys("find cards by-card 89490200001234567891"), ["anna"]);
     assert_eq!(keys("find cards by-card --from 0"), ["anna", "bert"]);
     assert_eq!(keys("find cards by-card --skipped"), ["dora"]);

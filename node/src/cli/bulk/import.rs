@@ -6,6 +6,7 @@
 //! Lines with the same key are written in order (`dispatch`). The
 //! operation id of a line is derived from bucket, key and line: a repeated import recognises its
 //! earlier writes. It skips no line, because the bucket may have changed since an interrupted run.
+//! Without `--replace`, a key whose value is in none of its lines stays as it is, and these lines fail.
 //! After success, every key has the value of its last line. Concurrent writes of other clients may stay as
 //! siblings. In a bucket with a time to live, a repeated import writes every line again, which renews it.
 //!
@@ -49,6 +50,7 @@ use self::{
 };
 use super::{
     batcher::CONCURRENT_KEYS_MAX,
+    existing_values::DifferentValue,
     progress::{ProgressDisplayTask, detect_full_disk_stall},
     progress_counters::ProgressCounters,
     record::{ClusterTimeAtStart, check_bucket_not_dropped},
@@ -57,7 +59,7 @@ use super::{
 use crate::cli::{failure::Failure, terminal::output::CommandOutput};
 
 /// The maximum number of key hashes (18 MiB) tracked to detect duplicate keys in the input. A duplicate of an
-/// untracked key costs one more request, and is not counted as a replacement.
+/// untracked key needs `--replace`, costs one more request, and is not counted as a replacement.
 const DUPLICATE_CHECK_KEYS_MAX: usize = 1_800_000;
 /// The maximum length of a line in bytes. A line with the largest key and value is shorter.
 const LINE_BYTES_MAX: usize = 8 << 20;
@@ -66,9 +68,10 @@ const RESUME_ADVICE: &str = "import the same lines again";
 
 /// Import a JSON Lines, TSV or CSV file, or a Redis snapshot, into a bucket.
 ///
-/// Each line replaces the values of its key, including those from earlier lines. In a counter bucket, a line
-/// sets its counter; with --key, the count must be the only other column. In a document bucket, each value
-/// must be a JSON object or a Redis hash. The file may be compressed with gzip.
+/// A key that already has a different value keeps it, and its line fails, unless you add --replace. If
+/// several lines have the same key, the last one counts. In a counter bucket, a line sets its counter; with
+/// --key, the count must be the only other column. In a document bucket, each value must be a JSON object or
+/// a Redis hash. The file may be compressed with gzip.
 ///
 /// A Redis or Valkey snapshot (dump.rdb) is checked before anything is written. Its keys keep their types and
 /// expiry times. The import lists what it skips, such as streams, and then exits with code 2.
@@ -107,6 +110,9 @@ pub(crate) struct ImportArgs {
     /// The database to import from a Redis snapshot; defaults to 0.
     #[arg(long, conflicts_with_all = ["format", "key"])]
     db: Option<u16>,
+    /// Overwrite keys that already have a different value. Keys that are not in the file are kept.
+    #[arg(long)]
+    replace: bool,
     /// Bulk load the whole file, then replace the bucket's data with it. If any line is invalid, nothing
     /// changes. During the bulk load, the bucket serves reads but rejects writes. Not supported for strong
     /// buckets. Use `bucket rollback` to undo a swap.
@@ -416,6 +422,12 @@ impl ImportRun<'_> {
             client.clone(),
             &self.bucket,
             source,
+            // A swap fills an empty version of the bucket, in which only its own lines can be replaced.
+            if self.args.replace || self.args.swap {
+                DifferentValue::Replace
+            } else {
+                DifferentValue::Keep
+            },
             self.args.key.iter().chain(&self.args.sort).cloned().collect(),
             self.retry_for,
             tally.clone(),

@@ -72,7 +72,12 @@ impl ProgressCounters {
     }
 
     pub(crate) fn add_failure(&self, line: u64, failure: &Failure) {
-        self.failed.fetch_add(1, Ordering::Relaxed);
+        self.add_failures(1, line, failure);
+    }
+
+    /// Counts several lines that failed alike, and reports only `line`.
+    pub(crate) fn add_failures(&self, count: u64, line: u64, failure: &Failure) {
+        self.failed.fetch_add(count, Ordering::Relaxed);
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         if failures.len() < FAILURES_SHOWN {
             failures.push((line, failure.clone()));

@@ -29,7 +29,7 @@ fn export_all(dev: &DevCluster) -> [Vec<String>; 5] {
 fn import(dev: &DevCluster, bucket: &str, lines: impl IntoIterator<Item = Value>) {
     let lines: Vec<_> = lines.into_iter().map(|line| line.to_string()).collect();
     fs::write(dev.dir.path().join("lines"), lines.join("\n")).unwrap();
-    dev.ok(&["import", bucket, "lines"]);
+    dev.ok(&["import", bucket, "lines", "--replace"]);
 }
 
 /// Returns a random JSON object. Objects share four field names, so concurrent writes often conflict.

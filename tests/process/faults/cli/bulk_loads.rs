@@ -161,7 +161,8 @@ fn export_lists_each_key_once_despite_stale_replica() {
     let dev = DevCluster::start();
     let text = tsv_lines(KEYS);
     let import = |text: &str| {
-        let output = dev.run_with_stdin(&words("import default - --format tsv"), text.as_bytes());
+        let output =
+            dev.run_with_stdin(&words("import default - --format tsv --replace"), text.as_bytes());
         assert!(output.status.success(), "{output:?}");
     };
     import(&tsv_lines(KEYS / 2).replace("0\n", "older\n"));

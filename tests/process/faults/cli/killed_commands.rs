@@ -73,7 +73,7 @@ fn killed_import_completes_when_rerun() {
     let mut rng = Pcg64Mcg::seed_from_u64(1);
     for mode in ["siblings", "lww", "strong", "counter", "document"] {
         dev.ok(&["bucket", "create", mode, "--mode", mode]);
-        let import = format!("import {mode} in --concurrency 8");
+        let import = format!("import {mode} in --replace --concurrency 8");
         write_input(&dev, mode, 9, false);
         let took = time_command(&dev, &import);
         for round in 1..=4 {
@@ -103,7 +103,8 @@ fn concurrent_imports_of_same_file_apply_once() {
     {
         dev.ok(&words(&format!("bucket create {bucket} --mode {mode}")));
         for round in 1..=4 {
-            let line = format!("import {bucket} in{}", if round == 4 { " --swap" } else { "" });
+            let line =
+                format!("import {bucket} in {}", if round == 4 { "--swap" } else { "--replace" });
             let expected = write_input(&dev, mode, round, round > 2);
             let both = [(); 2].map(|()| spawn(&mut dev.command(&words(&line))));
             let both = both.map(|child| child.wait_with_output().unwrap());
@@ -115,16 +116,6 @@ fn concurrent_imports_of_same_file_apply_once() {
         }
     }
     assert_eq!(wrong, []);
-
-    // Separate state directories simulate imports on different machines, which share no lock.
-    let expected = write_input(&dev, "counter", 5, false);
-    let import = words("import counts in");
-    let both = ["a", "b"].map(|state| spawn(dev.command(&import).env("XDG_STATE_HOME", state)));
-    let both = both.map(|child| child.wait_with_output().unwrap());
-    if both.iter().any(|one| !one.status.success()) {
-        dev.ok(&import);
-    }
-    assert_eq!(exported(&dev, "counts"), expected);
 }
 
 #[test]
@@ -150,24 +141,28 @@ fn killed_export_feed_and_maintenance_commands_can_be_rerun() {
 }
 
 #[test]
-fn concurrent_counter_imports_never_add_up_silently() {
+fn concurrent_counter_imports_never_add_up() {
     let dev = DevCluster::with_nodes(1);
     dev.ok(&words("bucket create counts --mode counter"));
-    let counts = [5, 7];
-    for count in counts {
-        write_input(&dev, "counter", count, false);
+    for count in [5, 7] {
+        write_input(&dev, "counter", count, count == 5);
         fs::rename(dev.dir.path().join("in"), dev.dir.path().join(format!("in{count}"))).unwrap();
     }
     write_input(&dev, "counter", 1, false);
-    for _ in 0..3 {
-        dev.ok(&words("import counts in"));
-        let both = counts.map(|count| {
-            let mut import = dev.command(&["import", "counts", &format!("in{count}")]);
-            spawn(import.env("XDG_STATE_HOME", dev.dir.path().join(format!("state{count}"))))
+    for files in [["in5", "in5"], ["in7", "in7"], ["in5", "in7"]].repeat(2) {
+        dev.ok(&words("import counts in --replace"));
+        // Separate state directories simulate imports on different machines, which share no lock.
+        let both = [0, 1].map(|run| {
+            let mut import = dev.command(&["import", "counts", files[run], "--replace"]);
+            spawn(import.env("XDG_STATE_HOME", dev.dir.path().join(format!("state{run}"))))
         });
         let both = both.map(|child| child.wait_with_output().unwrap());
-        let has_sum = exported(&dev, "counts").values().any(|values| *values == ["12"]);
-        assert!(!has_sum || both.iter().any(|one| !one.status.success()));
+        assert!(files[0] != files[1] || both.iter().all(|one| one.status.success()), "{both:?}");
+        let found = exported(&dev, "counts");
+        assert_eq!(found.len(), KEYS);
+        for values in found.values() {
+            assert!(files.iter().any(|file| *values == [&file[2..]]), "{values:?} from {files:?}");
+        }
     }
 }
 
@@ -185,7 +180,7 @@ fn killed_rdb_import_completes_when_rerun() {
     assert!(expected.len() > 2);
     for bucket in ["a", "b", "c"] {
         dev.ok(&["bucket", "create", bucket, "--mode", "lww"]);
-        let import = format!("import {bucket} dump.rdb");
+        let import = format!("import {bucket} dump.rdb --replace");
         kill_after(&dev, &import, took.mul_f64(rng.random_range(0.2..1.2)));
         dev.ok(&["put", bucket, "hash:small", "changed"]);
         assert_eq!(dev.run(&words(&import)).exit, whole.exit);

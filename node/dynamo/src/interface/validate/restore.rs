@@ -73,5 +73,7 @@ pub(super) fn to_validated_write(
     let effect = WriteEffect::Restore(Arc::clone(&restoration));
     let mut write = validate_eventual(parts, request, |_, _| Ok(effect))?;
     write.op = restoration.derive_op_id(write.request_hash, request.expires_at_ms, issued_ms);
+    // Two coordinators could both find the key unchanged, and would then add up the restored counts.
+    write.needs_one_coordinator = true;
     Ok(ValidWrite::Eventual(write))
 }

@@ -1,8 +1,11 @@
 //! `quorate backup prune`: deletes the old chains of a series.
+//!
+//! Only the backups that `--auto` has named belong to it. Others are never deleted, nor are their bases, and
+//! they take the place of no other backup.
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     path::PathBuf,
     time::Duration,
 };
@@ -14,8 +17,8 @@ use super::{
     folder::ReadError,
     read::{DecryptionKeyArgs, check_backup_files_intact},
     series::{
-        BackupInSeries, BackupSeries, BackupState, check_single_cluster, now_ms, parse_time,
-        parse_time_from_backup_name,
+        BackupInSeries, BackupSeries, BackupState, check_single_cluster, is_generated_name, now_ms,
+        parse_time, parse_time_from_backup_name,
     },
 };
 use crate::cli::{
@@ -61,7 +64,12 @@ impl PruneArgs {
         let series = BackupSeries::read(&root)?;
         check_prunable(&series)?;
         let cutoff_ms = start_of_kept_period_ms(&series, self.keep);
-        let expired = expired_backups(&series, cutoff_ms).map_err(|failure| {
+        let mut verifier = Verifier { series: &series, results: BTreeMap::new() };
+        let expired = expired_backups(&series, cutoff_ms, &mut verifier).and_then(|expired| {
+            verifier.verify_kept_backups(&expired)?;
+            Ok(expired)
+        });
+        let expired = expired.map_err(|failure| {
             Failure::new(failure.code, format!("{failure}. Nothing was deleted"))
         })?;
         let (count, kept) = (expired.len(), series.backups.len() - expired.len());
@@ -78,7 +86,7 @@ impl PruneArgs {
             // A killed run may have left an empty directory. A new one belongs to a starting backup.
             let oldest_ms = series.backups.first().map(BackupInSeries::sort_timestamp_ms);
             for name in &series.unrecognized {
-                if parse_time_from_backup_name(name).is_some_and(|ms| Some(ms) < oldest_ms) {
+                if is_generated_name(name) && parse_time_from_backup_name(name) < oldest_ms {
                     root.child(name).remove_directory_if_empty();
                 }
             }
@@ -90,12 +98,21 @@ impl PruneArgs {
             )));
         }
         let names: Vec<_> = expired.iter().map(|backup| &backup.name).collect();
-        out.print(json!({"deleted": names, "kept": kept, "dry_run": self.dry_run}), || {
+        let corrupt = verifier.corrupt_backups();
+        let report =
+            json!({"deleted": names, "kept": kept, "damaged": corrupt, "dry_run": self.dry_run});
+        out.print(report, || {
             let deleted = if self.dry_run { "would be deleted" } else { "deleted" };
             let lines = expired.iter().map(|backup| format!("{} {deleted}", backup.folder.name()));
-            lines.chain([format!("ok  {count} backups {deleted}, {kept} kept")]).collect()
+            let summary = format!("{count} backups {deleted}, {kept} kept");
+            let summary = if corrupt.is_empty() {
+                format!("ok  {summary}")
+            } else {
+                format!("corrupt  {summary}, of which these are corrupt: {}", corrupt.join(", "))
+            };
+            lines.chain([summary]).collect()
         })?;
-        Ok(0)
+        Ok(u8::from(!corrupt.is_empty()))
     }
 }
 
@@ -113,20 +130,34 @@ fn backup_time_ms(backup: &BackupInSeries) -> Option<u64> {
     parse_time(backup.manifest.ended.as_ref().unwrap_or(&backup.manifest.began)).ok()
 }
 
-/// Returns the start of the period to keep. The period ends with the newest backup at the latest, so that a
-/// fast clock on this machine deletes nothing early.
+/// Whether a backup can take the place of an older one, provided that its files are intact.
+fn counts_towards_retention(backup: &BackupInSeries) -> bool {
+    backup.has_generated_name() && backup.is_complete() && !backup.is_partial()
+}
+
+/// Returns the start of the period to keep. The period ends with the newest backup that counts, at the
+/// latest, so that neither a fast clock on this machine nor a run of bad backups deletes anything early.
 fn start_of_kept_period_ms(series: &BackupSeries, keep: Duration) -> u64 {
     // Not the highest time: release 0.5.0 may have dated an earlier backup by a fast clock.
-    let newest_ms = series.backups.last().and_then(backup_time_ms).unwrap_or(0);
+    let newest = series.backups.iter().rfind(|backup| counts_towards_retention(backup));
+    let newest_ms = newest.and_then(backup_time_ms).unwrap_or(0);
     let keep_ms = u64::try_from(keep.as_millis()).unwrap_or(u64::MAX);
     now_ms().min(newest_ms + 1).saturating_sub(keep_ms)
 }
 
 /// Returns the backups to delete. Each comes before its base, so that an interruption breaks no backup.
-fn expired_backups(series: &BackupSeries, cutoff_ms: u64) -> Result<Vec<&BackupInSeries>, Failure> {
+fn expired_backups<'a>(
+    series: &'a BackupSeries,
+    cutoff_ms: u64,
+    verifier: &mut Verifier<'a>,
+) -> Result<Vec<&'a BackupInSeries>, Failure> {
+    let named = series.backups.iter().filter(|backup| !backup.has_generated_name());
+    let protected = named.flat_map(|backup| series.backup_and_its_bases(backup));
+    let protected: BTreeSet<&str> = protected.map(|backup| backup.name.as_str()).collect();
+    let is_protected = |backup: &BackupInSeries| protected.contains(backup.name.as_str());
     let mut expired = Vec::new();
     let mut chains: BTreeMap<&str, Vec<&BackupInSeries>> = BTreeMap::new();
-    for backup in &series.backups {
+    for backup in series.backups.iter().filter(|backup| backup.has_generated_name()) {
         if backup.state == BackupState::Deleting {
             expired.push(backup);
         } else if let Some(full) = series.backup_and_its_bases(backup).pop() {
@@ -141,8 +172,7 @@ fn expired_backups(series: &BackupSeries, cutoff_ms: u64) -> Result<Vec<&BackupI
     let is_old = |backup: &&BackupInSeries| backup_time_ms(backup).is_some_and(|ms| ms < cutoff_ms);
     // The kept backups from before the period. A restore to the start of the period needs one of them.
     let mut kept_old: Vec<&BackupInSeries> = Vec::new();
-    let mut checked = BTreeMap::new();
-    // The last finished backups of the kept chains. Their files are checked only if a deletion depends on it.
+    // The last finished backups of the kept chains, except partial ones. They are read only when needed.
     let mut unchecked: VecDeque<&BackupInSeries> = VecDeque::new();
     let mut intact: Vec<&BackupInSeries> = Vec::new();
     let outside_base_ms = series
@@ -154,7 +184,11 @@ fn expired_backups(series: &BackupSeries, cutoff_ms: u64) -> Result<Vec<&BackupI
         })
         .map(BackupInSeries::sort_timestamp_ms);
     for (rank, mut chain) in chains.into_iter().enumerate() {
-        if rank >= KEPT_BACKUP_CHAINS_MIN && chain.iter().all(is_old) && !kept_old.is_empty() {
+        if rank >= KEPT_BACKUP_CHAINS_MIN
+            && chain.iter().all(is_old)
+            && !chain.iter().all(|backup| is_protected(backup))
+            && !kept_old.is_empty()
+        {
             let is_replaced = |intact: &[&BackupInSeries]| {
                 let replacements = intact.iter().filter(|newer| covers_buckets(newer, &chain));
                 replacements.count() >= KEPT_BACKUP_CHAINS_MIN
@@ -162,15 +196,19 @@ fn expired_backups(series: &BackupSeries, cutoff_ms: u64) -> Result<Vec<&BackupI
             while !is_replaced(&intact)
                 && let Some(newer) = unchecked.pop_front()
             {
-                intact.extend(is_intact_cached(series, newer, &mut checked)?.then_some(newer));
+                intact.extend(verifier.can_replace_older(newer)?.then_some(newer));
             }
             let mut has_successor = false;
             for newer in kept_old.iter().filter(|newer| covers_buckets(newer, &chain)) {
-                has_successor = has_successor || is_intact_cached(series, newer, &mut checked)?;
+                has_successor = has_successor || verifier.can_replace_older(newer)?;
             }
             let reason = if chain.iter().any(|backup| backup.state == BackupState::Unfinished) {
                 "it has an unfinished backup"
-            } else if chain.iter().all(|backup| backup.manifest.since.is_some()) {
+            } else if series
+                .backup_and_its_bases(chain[0])
+                .iter()
+                .all(|backup| backup.manifest.since.is_some())
+            {
                 "its full backup is not in the series"
             } else if outside_base_ms.is_some_and(|ms| chain[0].sort_timestamp_ms() <= ms) {
                 "a newer backup may depend on it through a base outside the series"
@@ -178,7 +216,7 @@ fn expired_backups(series: &BackupSeries, cutoff_ms: u64) -> Result<Vec<&BackupI
                 "no newer backup from before the kept period is intact and has all its buckets"
             } else if is_replaced(&intact) {
                 chain.sort_by_cached_key(|backup| series.backup_and_its_bases(backup).len());
-                expired.extend(chain.into_iter().rev());
+                expired.extend(chain.into_iter().rev().filter(|backup| !is_protected(backup)));
                 continue;
             } else {
                 "fewer than two newer chains are intact and have all its buckets"
@@ -189,7 +227,9 @@ fn expired_backups(series: &BackupSeries, cutoff_ms: u64) -> Result<Vec<&BackupI
             ));
         }
         kept_old.extend(chain.iter().copied().filter(is_old));
-        unchecked.extend(chain.into_iter().rfind(|backup| backup.state != BackupState::Unfinished));
+        let mut finished =
+            chain.into_iter().filter(|backup| backup.state != BackupState::Unfinished);
+        unchecked.extend(finished.rfind(|backup| !backup.is_partial()));
     }
     Ok(expired)
 }
@@ -202,35 +242,57 @@ fn covers_buckets(newer: &BackupInSeries, chain: &[&BackupInSeries]) -> bool {
     })
 }
 
-/// Like [`is_intact`], but remembers the results in `checked`, by the backup's name.
-fn is_intact_cached(
-    series: &BackupSeries,
-    backup: &BackupInSeries,
-    checked: &mut BTreeMap<String, bool>,
-) -> Result<bool, Failure> {
-    if let Some(known) = checked.get(&backup.name) {
-        return Ok(*known);
-    }
-    let result = is_intact(series, backup)?;
-    checked.insert(backup.name.clone(), result);
-    Ok(result)
+/// Checks the contents of backups, and reads none of them twice.
+struct Verifier<'a> {
+    series: &'a BackupSeries,
+    /// Whether the backup's own files are intact, by its name.
+    results: BTreeMap<&'a str, bool>,
 }
 
-/// Whether a backup lacks no key, and its files and those of its bases pass [`check_backup_files_intact`].
-fn is_intact(series: &BackupSeries, backup: &BackupInSeries) -> Result<bool, Failure> {
-    let lacks_keys = backup.manifest.buckets.iter().any(|part| !part.unreadable.is_empty());
-    if lacks_keys || !backup.is_complete() {
-        return Ok(false);
-    }
-    for layer in series.backup_and_its_bases(backup) {
-        match check_backup_files_intact(&layer.folder, &layer.manifest, "take a full backup") {
-            Ok(()) => {}
-            Err(ReadError::Corrupt(failure)) => {
-                print_to_stderr(&format!("warning: {failure}"));
+impl<'a> Verifier<'a> {
+    /// Whether a backup counts towards retention, and it and its bases are intact.
+    fn can_replace_older(&mut self, backup: &'a BackupInSeries) -> Result<bool, Failure> {
+        if !counts_towards_retention(backup) {
+            return Ok(false);
+        }
+        for layer in self.series.backup_and_its_bases(backup) {
+            if !self.has_intact_files(layer)? {
                 return Ok(false);
             }
-            Err(ReadError::Unreadable(failure)) => return Err(failure),
         }
+        Ok(true)
     }
-    Ok(true)
+
+    /// Reads the rest of the series, if anything is about to be deleted.
+    fn verify_kept_backups(&mut self, expired: &[&BackupInSeries]) -> Result<(), Failure> {
+        for backup in &self.series.backups {
+            let is_kept = expired.iter().all(|other| other.name != backup.name);
+            if !expired.is_empty() && is_kept && backup.has_generated_name() && backup.is_complete()
+            {
+                self.has_intact_files(backup)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn has_intact_files(&mut self, backup: &'a BackupInSeries) -> Result<bool, Failure> {
+        if let Some(known) = self.results.get(backup.name.as_str()) {
+            return Ok(*known);
+        }
+        let advice = "take a full backup with --auto --full-every 0s";
+        let is_intact = match check_backup_files_intact(&backup.folder, &backup.manifest, advice) {
+            Ok(()) => true,
+            Err(ReadError::Corrupt(failure)) => {
+                print_to_stderr(&format!("warning: {failure}"));
+                false
+            }
+            Err(ReadError::Unreadable(failure)) => return Err(failure),
+        };
+        self.results.insert(&backup.name, is_intact);
+        Ok(is_intact)
+    }
+
+    fn corrupt_backups(&self) -> Vec<&'a str> {
+        self.results.iter().filter(|(_, is_intact)| !**is_intact).map(|(name, _)| *name).collect()
+    }
 }

@@ -289,22 +289,16 @@ impl BackupChain {
     }
 }
 
-/// Checks that a backup can be resumed, or be the base of an incremental one: its keys can be read, and no
-/// file is missing or truncated. For an unfinished backup, also verifies the hashes of the record files.
+/// Reads all files of a backup, but not of its bases, and checks their hashes. A backup must pass before it
+/// is resumed, becomes the base of an incremental one, or replaces an older one.
 pub(super) fn check_backup_files_intact(
     folder: &BackupFolder,
     manifest: &Manifest,
     advice: &str,
 ) -> Result<(), ReadError> {
     for pair in manifest.buckets.iter().flat_map(|part| &part.files) {
-        let records = pair.records_file_name();
-        let is_intact = if manifest.ended.is_some() {
-            folder.file_size(&records)? == Some(pair.bytes)
-        } else {
-            matches_hash(&read_record_file(folder, pair)?, &pair.blake3)
-        };
-        let corrupt = if !is_intact {
-            records
+        let corrupt = if !matches_hash(&read_record_file(folder, pair)?, &pair.blake3) {
+            pair.records_file_name()
         } else if read_validated_index(folder, pair)?.is_none() {
             pair.index_file_name()
         } else {

@@ -276,7 +276,7 @@ impl RestoreArgs {
         } else {
             RulesToRestore::Nothing
         };
-        plan = AccessRestorePlan::new(saved, &current, scope);
+        plan = AccessRestorePlan::new(saved, &current, scope, is_original || is_recreated);
         if is_new && !self.dry_run {
             plan.checkpoint =
                 UnfinishedRestoreMarker::write_or_delete_marker(client, &default, Some(&input))

@@ -117,18 +117,18 @@ impl BackupInSeries {
         self.state == BackupState::Complete
     }
 
+    /// Whether `--auto` has taken and named the backup. An operator may have chosen a time as its name too.
     pub(super) fn has_generated_name(&self) -> bool {
-        parse_time_from_backup_name(&self.name)
-            .is_some_and(|ms| backup_name_for_time(ms) == self.name)
+        is_generated_name(&self.name) && !self.manifest.named
     }
 
     pub(super) fn base_backup_name(&self) -> Option<&str> {
         Some(&self.manifest.since.as_ref()?.target)
     }
 
-    /// Whether the backup is usable, but lacks a bucket that could not be read.
-    fn is_partial(&self) -> bool {
-        self.is_complete() && !self.manifest.missing_buckets().is_empty()
+    /// Whether the backup is usable, but may lack data that could not be read.
+    pub(super) fn is_partial(&self) -> bool {
+        self.is_complete() && self.manifest.is_partial()
     }
 
     fn state_name(&self) -> String {
@@ -351,6 +351,11 @@ pub(super) fn select_backup(
 /// Returns the name of a backup that begins at this time. Some file systems do not allow colons.
 pub(super) fn backup_name_for_time(unix_ms: u64) -> String {
     rfc3339(unix_ms).replace(':', "-")
+}
+
+/// Whether the name has exactly the form of [`backup_name_for_time`].
+pub(super) fn is_generated_name(name: &str) -> bool {
+    parse_time_from_backup_name(name).is_some_and(|ms| backup_name_for_time(ms) == name)
 }
 
 pub(super) fn parse_time_from_backup_name(name: &str) -> Option<u64> {

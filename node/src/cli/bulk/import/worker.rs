@@ -7,21 +7,34 @@
 //! replaces what it has read. If the line was written before and replaced since, it is postponed to
 //! the end, because a later line of the same file has usually replaced it.
 //!
+//! Without `--replace`, a line replaces a different value only after an earlier line has written or matched
+//! its key. Other lines are refused, but fail only at the end: in a repeated import, a later line matches.
+//!
 //! In a bucket with a time to live, each import uses new operation ids: a write that the node
 //! recognises as a repeat would not renew the value.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
 
 use quorate_client::{Client, Context, OpId, Put, raw};
 use quorate_wire::{BucketInfo, ErrorCode, GetReply, Mode, Name};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::{counter_value::extract_count, line_reader::ImportLine};
+use super::{DUPLICATE_CHECK_KEYS_MAX, counter_value::extract_count, line_reader::ImportLine};
 use crate::cli::{
     bulk::{
         batcher::BucketBatchers,
+        existing_values::DifferentValue,
         progress_counters::ProgressCounters,
-        record::{BulkRecord, CounterExpiry, RecordWriteOutcome, RecordWriter, WritePurpose},
+        record::{
+            BulkRecord, BulkSibling, CounterExpiry, RecordWriteOutcome, RecordWriter, WritePurpose,
+        },
         retry::Backoff,
     },
     failure::Failure,
@@ -42,7 +55,7 @@ pub(super) struct QueuedLine {
     pub(super) _permit: OwnedSemaphorePermit,
 }
 
-/// The result of the first attempt to import a line, which writes only if the key has no value.
+/// The result of an attempt to import a line. The first attempt writes only if the key has no value.
 enum LineWriteOutcome {
     /// The write is acknowledged.
     Written,
@@ -52,6 +65,15 @@ enum LineWriteOutcome {
     KeyExists,
     /// All values of the line have expired, so nothing was written.
     Expired,
+    /// The key has a different value, which it keeps.
+    Refused,
+}
+
+/// The refused lines of a key that no line has written or matched yet.
+#[derive(Default)]
+struct RefusedLines {
+    count: u64,
+    last_number: u64,
 }
 
 /// The kind of input that an import's lines come from.
@@ -68,6 +90,9 @@ pub(super) enum ImportInputKind {
 /// The state that all workers of an import share.
 pub(super) struct ImportWorker {
     source: ImportInputKind,
+    different: DifferentValue,
+    /// The number of keys whose first line was neither written nor matched.
+    unmatched_key_count: AtomicUsize,
     client: Client,
     bucket: String,
     mode: Mode,
@@ -90,6 +115,7 @@ impl ImportWorker {
         client: Client,
         bucket: &BucketInfo,
         source: ImportInputKind,
+        different: DifferentValue,
         key_fields: Vec<String>,
         retry_for: Option<Duration>,
         tally: Arc<ProgressCounters>,
@@ -116,6 +142,8 @@ impl ImportWorker {
         }
         Self {
             source,
+            different,
+            unmatched_key_count: AtomicUsize::new(0),
             client,
             op_id_seed: seed,
             bucket: bucket.name.clone(),
@@ -136,38 +164,78 @@ impl ImportWorker {
         mut jobs: mpsc::Receiver<QueuedLine>,
     ) -> Result<(), Failure> {
         let mut postponed: BTreeMap<Name, (ImportLine, _)> = BTreeMap::new();
+        let mut unmatched: HashMap<u64, RefusedLines> = HashMap::new();
         while let Some(QueuedLine { line, repeats_key, retry_id, _permit }) = jobs.recv().await {
             if let Some((superseded, _)) = postponed.remove(&line.key) {
                 self.count_line_result(&superseded, Ok(()))?;
             }
-            let written = self.write_line(&line, repeats_key, retry_id).await;
+            let hash = line.key_hash();
+            let follows_own_line =
+                repeats_key && !unmatched.contains_key(&hash) && self.tracks_unmatched_keys();
+            let different = if follows_own_line { DifferentValue::Replace } else { self.different };
+            let written = self.write_line(&line, repeats_key, retry_id, different).await;
             if matches!(written, Ok(LineWriteOutcome::Superseded))
+                && different == DifferentValue::Replace
                 && let Ok(permit) = self.postponed_memory.try_acquire_many(line.memory_kib())
             {
                 postponed.insert(line.key.clone(), (line, permit));
                 continue;
             }
-            let replaces = repeats_key && !matches!(written, Ok(LineWriteOutcome::Expired));
-            let result = match written {
+            let written = match written {
                 Ok(LineWriteOutcome::Written) if self.mode == Mode::Counter => {
-                    self.verify_counter_value(&line).await
+                    self.verify_counter_value(&line).await.map(|()| LineWriteOutcome::Written)
                 }
-                Ok(LineWriteOutcome::Written | LineWriteOutcome::Expired) => Ok(()),
                 Ok(LineWriteOutcome::Superseded | LineWriteOutcome::KeyExists) => {
-                    self.replace_all_versions(&line).await
+                    self.replace_all_versions(&line, different).await
                 }
-                Err(failure) => Err(failure),
+                other => other,
             };
-            if replaces && result.is_ok() {
-                self.tally.add_replaced();
+            let is_refused = matches!(written, Ok(LineWriteOutcome::Refused));
+            if matches!(written, Ok(LineWriteOutcome::Written)) {
+                if repeats_key {
+                    self.tally.add_replaced();
+                }
+                if let Some(earlier) = unmatched.remove(&hash) {
+                    self.tally.add_done(earlier.count);
+                }
+            } else if different == DifferentValue::Keep
+                && let Some(refused) = self.track_unmatched_key(&mut unmatched, hash)
+                && is_refused
+            {
+                *refused = RefusedLines { count: refused.count + 1, last_number: line.number };
+                continue;
             }
+            let result = if is_refused { Err(refusal()) } else { written.map(drop) };
             self.count_line_result(&line, result)?;
         }
         while let Some((_, (line, _))) = postponed.pop_first() {
-            let result = self.replace_all_versions(&line).await;
-            self.count_line_result(&line, result)?;
+            let result = self.replace_all_versions(&line, DifferentValue::Replace).await;
+            self.count_line_result(&line, result.map(drop))?;
+        }
+        for refused in unmatched.into_values().filter(|refused| refused.count > 0) {
+            self.tally.add_failures(refused.count, refused.last_number, &refusal());
         }
         Ok(())
+    }
+
+    /// False if there are too many unmatched keys to remember. No line may then rely on an earlier one.
+    fn tracks_unmatched_keys(&self) -> bool {
+        self.unmatched_key_count.load(Ordering::Relaxed) <= DUPLICATE_CHECK_KEYS_MAX
+    }
+
+    /// Remembers that a key was not matched. Returns `None` if later lines need not know, or cannot.
+    fn track_unmatched_key<'a>(
+        &self,
+        unmatched: &'a mut HashMap<u64, RefusedLines>,
+        hash: u64,
+    ) -> Option<&'a mut RefusedLines> {
+        if self.source != ImportInputKind::Snapshot && self.tracks_unmatched_keys() {
+            unmatched.entry(hash).or_insert_with(|| {
+                self.unmatched_key_count.fetch_add(1, Ordering::Relaxed);
+                RefusedLines::default()
+            });
+        }
+        unmatched.get_mut(&hash)
     }
 
     /// True if any worker has postponed a line until the end of the import.
@@ -184,7 +252,8 @@ impl ImportWorker {
             })
         } else if self.mode == Mode::Document {
             let op = self.client.op_id();
-            Some((raw::with_fresh_op_id(self.build_put(line), op).sloppy(false), op))
+            let put = self.build_document_put(line, self.different);
+            Some((raw::with_fresh_op_id(put, op), op))
         } else {
             let op = derive_op_id(&self.op_id_seed, line, None);
             Some((self.build_put(line).op_id(op).if_absent(), op))
@@ -217,23 +286,28 @@ impl ImportWorker {
         line: &ImportLine,
         repeats_key: bool,
         retry_id: Option<OpId>,
+        different: DifferentValue,
     ) -> Result<LineWriteOutcome, Failure> {
-        if let (Some(writer), ImportInputKind::Values) = (&self.writer, self.source) {
-            return self.set_counter(writer, line).await.map(|_| LineWriteOutcome::Written);
-        }
         if let Some(writer) = &self.writer {
-            let record = BulkRecord { key: line.key.clone(), siblings: line.siblings.clone() };
-            if matches!(
-                writer.write_record(&record, retry_id, &self.tally).await?,
-                RecordWriteOutcome::Expired
-            ) {
-                self.tally.add_expired();
-                return Ok(LineWriteOutcome::Expired);
-            }
-            return Ok(LineWriteOutcome::Written);
+            let outcome = if self.source == ImportInputKind::Values {
+                self.set_counter(writer, line, different).await?
+            } else {
+                let record = BulkRecord { key: line.key.clone(), siblings: line.siblings.clone() };
+                writer.write_record(&record, retry_id, different, &self.tally).await?
+            };
+            return Ok(match outcome {
+                RecordWriteOutcome::Expired => {
+                    self.tally.add_expired();
+                    LineWriteOutcome::Expired
+                }
+                RecordWriteOutcome::KeptExisting => LineWriteOutcome::Refused,
+                RecordWriteOutcome::Added
+                | RecordWriteOutcome::Replaced
+                | RecordWriteOutcome::Identical => LineWriteOutcome::Written,
+            });
         }
         if self.mode == Mode::Document {
-            return self.put_document(line, retry_id).await.map(|()| LineWriteOutcome::Written);
+            return self.put_document(self.build_document_put(line, different), retry_id).await;
         }
         if repeats_key {
             return Ok(LineWriteOutcome::KeyExists);
@@ -245,17 +319,24 @@ impl ImportWorker {
         &self,
         writer: &RecordWriter,
         line: &ImportLine,
+        different: DifferentValue,
     ) -> Result<RecordWriteOutcome, Failure> {
         let count = extract_count(&line.value, &self.key_fields).map_err(Failure::usage)?;
         let record = BulkRecord { key: line.key.clone(), siblings: Vec::new() };
         let mut backoff = Backoff::new(&self.tally, self.retry_for);
         writer
-            .set_counter(&record, count.trim_ascii(), CounterExpiry::BucketTtl, &mut backoff)
+            .set_counter(
+                &record,
+                count.trim_ascii(),
+                CounterExpiry::BucketTtl,
+                different,
+                &mut backoff,
+            )
             .await
     }
 
-    /// Fails if a counter differs from its line's count. Setting a counter takes a delete and an
-    /// increment, so the counts of concurrent imports on different machines add up.
+    /// Fails if a counter differs from its line's count. An application may have incremented it, and
+    /// during a failure, two imports may both have found it absent.
     async fn verify_counter_value(&self, line: &ImportLine) -> Result<(), Failure> {
         let parse = |text: &[u8]| str::from_utf8(text).ok()?.trim().parse::<i128>().ok();
         let expected = match &line.siblings[..] {
@@ -271,7 +352,7 @@ impl ImportWorker {
         {
             let message = format!(
                 "the counter was set to {expected} but is now {found}, because a client or another import \
-                 has changed it; if that is not intended, repeat this import afterwards"
+                 has changed it; if that is not intended, repeat this import with --replace"
             );
             return Err(Failure::new(ErrorCode::Conflict, message));
         }
@@ -285,19 +366,31 @@ impl ImportWorker {
             .sort(&line.key.sort)
     }
 
-    /// Replaces a document. Uses a strict quorum, so that the node cannot skip reading the old document.
-    async fn put_document(&self, line: &ImportLine, retry_id: Option<OpId>) -> Result<(), Failure> {
+    /// Returns the first put of a document. With a strict quorum, the node cannot skip reading the old one.
+    fn build_document_put(&self, line: &ImportLine, different: DifferentValue) -> Put {
+        let put = self.build_put(line).sloppy(false);
+        if different == DifferentValue::Keep { put.if_absent() } else { put }
+    }
+
+    async fn put_document(
+        &self,
+        put: Put,
+        retry_id: Option<OpId>,
+    ) -> Result<LineWriteOutcome, Failure> {
         let op = retry_id.unwrap_or_else(|| self.client.op_id());
         let mut backoff = Backoff::new(&self.tally, self.retry_for);
-        let mut put = match retry_id {
-            Some(_) => self.build_put(line).retry_of(op),
-            None => raw::with_fresh_op_id(self.build_put(line), op),
+        let mut attempt = match retry_id {
+            Some(_) => put.clone().retry_of(op),
+            None => raw::with_fresh_op_id(put.clone(), op),
         };
-        while let Err(failure) = self.batchers.puts.send(put.sloppy(false)).await {
+        while let Err(failure) = self.batchers.puts.send(attempt).await {
+            if failure.code == ErrorCode::Conflict {
+                return Ok(LineWriteOutcome::KeyExists);
+            }
             backoff.on_error(failure).await?;
-            put = self.build_put(line).retry_of(op);
+            attempt = put.clone().retry_of(op);
         }
-        Ok(())
+        Ok(LineWriteOutcome::Written)
     }
 
     /// Writes a line whose key probably has no value yet.
@@ -330,37 +423,68 @@ impl ImportWorker {
         }
     }
 
-    /// Replaces all current versions of the key with a line.
-    async fn replace_all_versions(&self, line: &ImportLine) -> Result<(), Failure> {
+    /// Replaces all current versions of the key with a line, unless a different value must be kept.
+    async fn replace_all_versions(
+        &self,
+        line: &ImportLine,
+        different: DifferentValue,
+    ) -> Result<LineWriteOutcome, Failure> {
         let mut backoff = Backoff::new(&self.tally, self.retry_for);
-        let mut context = self.read_causal_context(line, &mut backoff).await?;
+        let new = [BulkSibling { value: line.value.clone(), ..BulkSibling::default() }];
+        let keeps = different == DifferentValue::Keep;
         loop {
-            // A context changes with every write, so the id is new even without the random seed, and a TTL is
-            // renewed. Omitting that seed also deduplicates concurrent imports, which avoids siblings.
-            let seed = if context.is_some() { self.bucket.as_bytes() } else { &self.op_id_seed };
-            let op = derive_op_id(seed, line, context.as_ref());
-            let put = self.build_put(line);
-            match self.batchers.puts.send(put.context(&context).op_id(op)).await {
-                Ok(_) => return Ok(()),
-                Err(failure) => {
-                    if matches!(failure.code, ErrorCode::TooManySiblings | ErrorCode::OpIdReused) {
-                        // Another client has written the key meanwhile, so read it again before the retry.
-                        backoff.wait_before_retry(failure).await?;
-                        context = self.read_causal_context(line, &mut backoff).await?;
-                    } else {
-                        backoff.on_error(failure).await?;
-                    }
-                }
+            let got = self.get_with_retries(line, &mut backoff).await?;
+            let stored = BulkRecord::new(line.key.clone(), got.siblings).siblings;
+            if different.forbids_write(self.mode, &stored, &new) {
+                return Ok(LineWriteOutcome::Refused);
             }
+            let is_permanent = matches!(&stored[..], [only] if only.expires_at_ms.is_none());
+            if keeps && is_permanent && !self.has_ttl {
+                return Ok(LineWriteOutcome::Written);
+            }
+            let context = got.context.map(Context::from_bytes);
+            let put = self.build_put(line);
+            let failure = if self.mode == Mode::Document {
+                let put = raw::blind(put).context(&context).sloppy(false);
+                if matches!(self.put_document(put, None).await?, LineWriteOutcome::Written) {
+                    return Ok(LineWriteOutcome::Written);
+                }
+                Failure::new(ErrorCode::Conflict, "the document keeps changing")
+            } else {
+                // A context changes with every write, so the id is new even without the random seed, and a
+                // TTL is renewed. Without that seed, concurrent imports are deduplicated too.
+                let seed =
+                    if context.is_some() { self.bucket.as_bytes() } else { &self.op_id_seed };
+                let put = put.op_id(derive_op_id(seed, line, context.as_ref()));
+                // In last-write-wins mode, a context alone would also replace a value written after the read.
+                let is_conditional = keeps && self.mode == Mode::Lww;
+                let put =
+                    if is_conditional { put.if_match(&context) } else { put.context(&context) };
+                match self.put_unless_key_changed(put, &mut backoff).await? {
+                    Some(failure) => failure,
+                    None => return Ok(LineWriteOutcome::Written),
+                }
+            };
+            backoff.wait_before_retry(failure).await?;
         }
     }
 
-    async fn read_causal_context(
+    /// Retries a put until it is acknowledged. Returns its rejection if another client has written the key.
+    async fn put_unless_key_changed(
         &self,
-        line: &ImportLine,
+        put: Put,
         backoff: &mut Backoff<'_>,
-    ) -> Result<Option<Context>, Failure> {
-        Ok(self.get_with_retries(line, backoff).await?.context.map(Context::from_bytes))
+    ) -> Result<Option<Failure>, Failure> {
+        while let Err(failure) = self.batchers.puts.send(put.clone()).await {
+            if matches!(
+                failure.code,
+                ErrorCode::Conflict | ErrorCode::TooManySiblings | ErrorCode::OpIdReused
+            ) {
+                return Ok(Some(failure));
+            }
+            backoff.on_error(failure).await?;
+        }
+        Ok(None)
     }
 
     async fn get_with_retries(
@@ -376,6 +500,14 @@ impl ImportWorker {
             }
         }
     }
+}
+
+fn refusal() -> Failure {
+    Failure::new(
+        ErrorCode::Conflict,
+        "the key already has a different value, which was kept; to overwrite it, repeat the import with \
+         --replace",
+    )
 }
 
 /// Derives the operation id of a line. `context` identifies the versions that the write replaces.

@@ -14,7 +14,10 @@ use quorate_wire::{
 
 use super::json_line::{BulkRecord, BulkSibling};
 use crate::cli::{
-    bulk::{batcher::BucketBatchers, progress_counters::ProgressCounters, retry::Backoff},
+    bulk::{
+        batcher::BucketBatchers, existing_values::DifferentValue,
+        progress_counters::ProgressCounters, retry::Backoff,
+    },
     failure::Failure,
 };
 
@@ -168,7 +171,9 @@ impl RecordWriter {
         }
         let mut record = record.clone();
         record.siblings.sort_unstable();
-        let put = self.build_record_put(&record, record.siblings.first()?, None).ok()?;
+        let put = self
+            .build_record_put(&record, record.siblings.first()?, None, DifferentValue::Keep)
+            .ok()?;
         let id = self.client.op_id();
         Some((raw::with_fresh_op_id(put, id), id))
     }
@@ -179,6 +184,7 @@ impl RecordWriter {
         &self,
         record: &BulkRecord,
         mut retry_id: Option<OpId>,
+        different: DifferentValue,
         tally: &ProgressCounters,
     ) -> Result<RecordWriteOutcome, Failure> {
         let mut record = record.clone();
@@ -195,7 +201,7 @@ impl RecordWriter {
             && !self.uses_restore_request(&record)
         {
             let expiry = counter::CounterExpiry::At(value.expires_at_ms);
-            return self.set_counter(&record, &value.value, expiry, &mut backoff).await;
+            return self.set_counter(&record, &value.value, expiry, different, &mut backoff).await;
         }
         let mut reads = self.dry_run
             || record.siblings.is_empty()
@@ -205,6 +211,7 @@ impl RecordWriter {
                 self.decide_write_from_stored(
                     &record,
                     self.read_stored_record(&record, &mut backoff).await?,
+                    different,
                 )
             } else {
                 (RecordWriteOutcome::Added, None)
@@ -218,7 +225,7 @@ impl RecordWriter {
                 return Ok(outcome);
             }
             let Err(failure) =
-                self.replace_values(&record, seen, retry_id.take(), &mut backoff).await
+                self.replace_values(&record, seen, different, retry_id.take(), &mut backoff).await
             else {
                 return Ok(outcome);
             };
@@ -251,6 +258,7 @@ impl RecordWriter {
         &self,
         record: &BulkRecord,
         got: GetReply,
+        different: DifferentValue,
     ) -> (RecordWriteOutcome, Option<Context>) {
         let keeps = self.purpose == WritePurpose::Merge || self.was_written_since_start(&got);
         let current = BulkRecord::new(record.key.clone(), got.siblings);
@@ -261,7 +269,9 @@ impl RecordWriter {
             RecordWriteOutcome::Identical
         } else if current.siblings.is_empty() {
             RecordWriteOutcome::Added
-        } else if keeps {
+        } else if keeps
+            || different.forbids_write(self.bucket.mode, &current.siblings, &record.siblings)
+        {
             RecordWriteOutcome::KeptExisting
         } else {
             RecordWriteOutcome::Replaced
@@ -310,10 +320,14 @@ impl RecordWriter {
         record: &BulkRecord,
         first: &BulkSibling,
         seen: Option<&Context>,
+        different: DifferentValue,
     ) -> Result<Put, Failure> {
         let Self { client, bucket, .. } = self;
         let put = if self.uses_restore_request(record) {
             build_restore_request(client, bucket, record, self.began)?.context(seen)
+        } else if different == DifferentValue::Keep && bucket.mode == Mode::Lww {
+            // In this mode, a context alone would also replace a value that was written after the read.
+            build_sibling_put(client, bucket, &record.key, first).if_match(seen)
         } else if seen.is_some() {
             raw::blind(build_sibling_put(client, bucket, &record.key, first)).context(seen)
         } else {
@@ -328,6 +342,7 @@ impl RecordWriter {
         &self,
         record: &BulkRecord,
         seen: Option<Context>,
+        different: DifferentValue,
         retry_id: Option<OpId>,
         backoff: &mut Backoff<'_>,
     ) -> Result<(), Failure> {
@@ -341,7 +356,7 @@ impl RecordWriter {
             return send!(self.batchers.deletes, client.op_id(), backoff, delete.clone());
         };
         let restores = self.uses_restore_request(record);
-        let put = self.build_record_put(record, first, seen.as_ref())?;
+        let put = self.build_record_put(record, first, seen.as_ref(), different)?;
         let id = retry_id.unwrap_or_else(|| client.op_id());
         let begin = if retry_id.is_some() { Put::retry_of } else { raw::with_fresh_op_id };
         send!(self.batchers.puts, id, backoff, put.clone(), begin).map_err(|failure| {

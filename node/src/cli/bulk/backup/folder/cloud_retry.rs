@@ -57,7 +57,7 @@ const ADVICE_BY_ERROR_KEYWORD: &[(&[&str], &str)] = &[
     ),
     (
         &["scheme is not allowed", "InvalidContentType"],
-        "For plain HTTP, use an http:// endpoint and set AWS_ALLOW_HTTP=true",
+        "For plain HTTP, use an http:// endpoint and set AWS_ALLOW_HTTP=true, or its GOOGLE_ or AZURE_ form",
     ),
 ];
 
@@ -137,6 +137,16 @@ impl RetryPolicy<'_> {
     }
 }
 
+/// Returns the status of the one delete in a batch, which is how Google and Azure receive every delete. The
+/// batch itself has succeeded.
+fn status_in_bulk_delete(cause: &str, request: &str) -> Option<u16> {
+    let path = request.strip_prefix("DELETE ")?;
+    let google = cause.strip_prefix(&format!("Bulk delete failed for {path}: "));
+    let azure =
+        || Some(cause.strip_prefix("Bulk delete request failed")?.rsplit_once("(code: ")?.1);
+    google.or_else(azure)?.get(..3)?.parse().ok()
+}
+
 /// Returns an error with the request, the response and a remedy. Its kind is `NotFound` only if the store
 /// confirms that the object is missing, because a proxy or a missing bucket can cause a 404 too.
 ///
@@ -147,13 +157,15 @@ fn classify_object_store_error(
     has_persisted: bool,
 ) -> io::Error {
     let causes = || iter::successors(Some(error as &dyn Error), |&error| error.source());
+    let cause = causes().last().map_or_default(ToString::to_string);
+    let delete_status = status_in_bulk_delete(&cause, request);
     let message = error.to_string();
     let http_request =
         message.split_once("Error performing ").and_then(|(_, rest)| rest.split_once(" in "));
     let request = http_request.map_or(request, |(request, _)| request);
-    let cause = causes().last().map_or_default(ToString::to_string);
     let response = cause.strip_prefix("Server returned non-2xx status code: ");
-    let status: Option<u16> = response.and_then(|text| text.get(..3)?.parse().ok());
+    let status: Option<u16> =
+        response.and_then(|text| text.get(..3)?.parse().ok()).or(delete_status);
     let element = |name| cause.split_once(&format!("<{name}>"))?.1.split('<').next();
     let code = element("Code").unwrap_or_default();
     let cause = match response.and_then(|text| text.split(':').next()) {
@@ -173,6 +185,7 @@ fn classify_object_store_error(
     }
     let kind = match (status, code) {
         (Some(404), "NoSuchKey" | "BlobNotFound") => ErrorKind::NotFound,
+        _ if delete_status == Some(404) => ErrorKind::NotFound,
         (Some(304 | 412), _) | (_, "BlobAlreadyExists") => ErrorKind::AlreadyExists,
         (Some(416), _) => ErrorKind::UnexpectedEof,
         (Some(501), _) | (_, "NotImplemented") => ErrorKind::Unsupported,

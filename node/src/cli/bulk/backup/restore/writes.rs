@@ -10,6 +10,7 @@ use crate::cli::{
     bulk::{
         backup::totals::BackupTotals,
         batcher::CONCURRENT_KEYS_MAX,
+        existing_values::DifferentValue,
         progress_counters::ProgressCounters,
         record::{BulkRecord, RecordWriteOutcome, RecordWriter},
         restore_marker::UnfinishedRestoreMarker,
@@ -167,8 +168,10 @@ impl<'a> PendingRestoreWrites<'a> {
             self.single_bytes += record.size_bytes();
             let (writer, checkpoint, tally) =
                 (self.writer.clone(), self.checkpoint.clone(), self.tally.clone());
+            // With `--merge`, the writer's purpose keeps every existing value.
+            let different = DifferentValue::Replace;
             self.single_writes.spawn(async move {
-                let outcome = writer.write_record(&record, retry_id, &tally).await;
+                let outcome = writer.write_record(&record, retry_id, different, &tally).await;
                 if let Err(failure) = &outcome {
                     checkpoint.keep_if_transient_failure(failure);
                 }
