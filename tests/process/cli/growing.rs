@@ -260,7 +260,11 @@ fn replacements_inherit_settings_and_departed_nodes_cause_no_warnings() {
             let text = operator.try_run(&format!("quorate {command}"))?;
             let is_warning =
                 |line: &&str| ["!", "respon", "confirm"].iter().any(|w| line.contains(w));
-            let mut warnings = text.lines().filter(is_warning);
+            // `slow` quotes the latest error, which may date from the start of the cluster.
+            let mut warnings = text
+                .lines()
+                .filter(is_warning)
+                .filter(|line| !line.contains("a cluster forms only"));
             let is_clean = !warnings.any(|line| line.contains("n2") || line.contains("n3"));
             if is_clean { Ok(()) } else { Err(text) }
         });
