@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_ring::{Phase, Ring};
 use quorate_wire::{
-    BatchWriteOutcome, BucketInfo, ErrorBody, ErrorCode, FeedReply, GetReply, KeysReply,
+    BatchWriteOutcome, BucketInfo, Coverage, ErrorBody, ErrorCode, FeedReply, GetReply, KeysReply,
     MaintenanceReply, MaintenanceRequest, QueryReply, Request, Response, Restore, RingPlan,
     RingRequest, RingStatus, WriteBatchRequest, WriteGuard, WriteReply, WriteRequest,
     bulk_load::BulkLoad,
@@ -141,6 +141,18 @@ pub const fn with_last_token(mut keys: Keys, last_token: u64) -> Keys {
 pub const fn with_values(mut keys: Keys) -> Keys {
     keys.request.values = true;
     keys
+}
+
+/// Makes a listing read all reachable copies instead of a quorum.
+pub const fn listing_with_coverage(mut keys: Keys, coverage: Coverage) -> Keys {
+    keys.request.coverage = Some(coverage);
+    keys
+}
+
+/// Makes a get read all reachable copies instead of a quorum.
+pub const fn get_with_coverage(mut get: Get, coverage: Coverage) -> Get {
+    get.request.coverage = Some(coverage);
+    get
 }
 
 /// Marks a listing as background work, like [`background_get`].

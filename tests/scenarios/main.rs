@@ -16,6 +16,7 @@
 //! | both sides of a network partition | `network_partitions` |
 //! | grants and revocations | `access_revocation` |
 //! | bulk loads | `bulk_loads` |
+//! | the reads of backups | `sweeps` |
 //! | keys from backups | `restores` |
 //! | the figures of `ring plan` | `ring_plans` |
 //! | several sites | `sites` |
@@ -90,6 +91,7 @@ mod sites;
 mod skipped_reads;
 mod stale_data_quarantine;
 mod strong_keys;
+mod sweeps;
 mod unopenable_store;
 mod unrecoverable_ranges;
 mod upgrade;

@@ -87,7 +87,7 @@ pub use op_id::{OpIdAllocator, OpIdParts};
 pub use query::{QueryItem, QueryRange, QueryReply, QueryRequest, QuerySource};
 pub use record_name::Name;
 pub use request::{
-    Condition, ExplainRequest, GetRequest, KeysRequest, Request, UpdateKind, WaitRequest,
+    Condition, Coverage, ExplainRequest, GetRequest, KeysRequest, Request, UpdateKind, WaitRequest,
     WatchedRead, WithTimeout, WriteBasis, WriteGuard, WriteRequest,
 };
 pub use resource_limit::Limit;

@@ -162,6 +162,22 @@ pub struct GetRequest {
     /// far as they fit into a frame. A node runs only a few such reads at a time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub all_conflicts: bool,
+    /// If set, replaces the read quorum and the session. The read then repairs nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub coverage: Option<Coverage>,
+}
+
+/// Makes a get or a listing merge the replicas and the hints on all reachable nodes, in all sites, and says
+/// how many of them are enough. It needs cluster version 5.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Coverage {
+    /// The result has every write that was acknowledged with the bucket's `w`, or the request fails.
+    Complete,
+    /// The request fails only if the node reaches no majority, so that another node would read more.
+    MajoritySide,
+    /// Whatever the node reaches is enough.
+    AnySide,
 }
 
 /// The maximum number of contexts in [`GetRequest::session_contexts`].
@@ -377,6 +393,10 @@ pub struct KeysRequest {
     /// As [`GetRequest::background`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub background: bool,
+    /// As [`GetRequest::coverage`]. A key that has a hint is listed with the digest zero, and only a get can
+    /// tell its values.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub coverage: Option<Coverage>,
     /// Milliseconds left until the request's deadline.
     pub timeout_ms: u32,
 }

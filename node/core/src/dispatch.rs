@@ -30,7 +30,7 @@ use quorate_wire::{
 use crate::{
     admin::{explain_key::ExplainOp, maintenance, status},
     feeds::{long_poll::LongPollOp, page_coordinator::FeedPageOp},
-    queries::{key_listing::ListingOp, query::QueryOp},
+    queries::{key_listing::ListingOp, query::QueryOp, swept_get::SweptGetOp},
     strong, write_batch,
 };
 
@@ -141,6 +141,9 @@ pub(crate) fn dispatch_request(
         begin_write(cx, operations, origin, write, source, deadline)
     };
     match request {
+        Request::Get(request) if let Some(coverage) = request.coverage => {
+            SweptGetOp::start(cx, origin, &request, coverage)
+        }
         Request::Get(request) => {
             read::start_get(cx, origin, &request, cx.cluster.request_deadline(request.timeout_ms))
         }

@@ -18,6 +18,8 @@
 //! | `merge_pages.rs` | aligns the pages of several nodes, and compares their copies |
 //! | `cursor.rs` | the envelope of the cursors that clients get |
 //! | `key_listing.rs` | the coordinator of a listing of keys, with or without values |
+//! | `sweep.rs` | reads all hints and replicas for a backup, and decides whether a write can be missing |
+//! | `swept_get.rs` | the coordinator of a backup's get |
 //! | `query_plan.rs` | checks a query, and turns its range and cursor into store keys |
 //! | `query.rs` | the coordinator of a query |
 //! | `indexes.rs` | this node's part of each secondary index |
@@ -34,6 +36,8 @@ pub(crate) mod query;
 mod query_plan;
 pub(crate) mod scan_rules;
 mod size_sampler;
+mod sweep;
+pub(crate) mod swept_get;
 
 /// Maximum number of keys in one page.
 pub(crate) const KEYS_PER_PAGE_MAX: u32 = 1_000;

@@ -55,6 +55,9 @@ pub const SKIPPED_INDEX_ENTRIES: FormatGate =
 pub const COUNTER_WINDOW_TTL: FormatGate =
     FormatGate::new(ClusterVersion::V5, "recording the TTL of a counter");
 
+/// Gets and listings with a `coverage`, and the range read of hints that they send.
+pub const SWEEPS: FormatGate = FormatGate::new(ClusterVersion::V5, "reading all copies of a key");
+
 /// A change of a message or of a stored format that an older release does not understand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FormatGate {

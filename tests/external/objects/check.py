@@ -16,7 +16,7 @@ from xml.etree import ElementTree
 from launcher import QUORATE, Cluster, reserve_ports
 from proxy import Proxy
 
-MANUAL = Path(__file__).resolve().parents[3] / "node/docs/how-to/object-stores.md"
+MANUAL = Path(__file__).resolve().parents[3] / "node/docs/backup.md"
 STORE_PORT, SECRET = reserve_ports(1), os.urandom(12).hex()
 PROXY = Proxy(STORE_PORT)
 THROTTLED, DENIED = (503, "SlowDown"), (403, "AccessDenied")

@@ -134,16 +134,16 @@ fn encrypted_backup_needs_private_key_to_resume_or_restore() {
     fs::write(path("bo"), BO_SECRET).unwrap();
     fs::write(path("both"), format!("# a comment\n{ANNA_PUBLIC}\n\n{BO_PUBLIC}\n")).unwrap();
     fs::write(path("nobody"), "# a comment\n").unwrap();
-    dev.ok(&words("bucket create slow --r 3"));
+    dev.ok(&words("bucket create slow --w 1"));
     dev.ok(&words("put slow k v --w 3"));
     dev.ok(&words("put default old first --w 3"));
     assert_fails(&dev, "backup monday -R nobody", "no public key");
     assert_fails(&dev, "backup monday -R anna", "expected a public key");
 
-    // The second bucket has r=3, so the backup blocks there while n3 is stopped.
+    // The second bucket has w=1, so the backup waits there while n3 is stopped.
     dev.node("stop", 3);
     let mut backup = dev
-        .command(&words("backup monday -R both"))
+        .command(&words("backup monday -R both --timeout 5m"))
         .stdout(std::process::Stdio::null())
         .spawn()
         .unwrap();

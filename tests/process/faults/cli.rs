@@ -3,6 +3,7 @@
 mod accept_data_loss;
 mod atomic_import;
 mod backup;
+mod backup_coverage;
 mod backup_round_trip;
 mod bulk_loads;
 mod cli_advice_accuracy;

@@ -489,6 +489,7 @@ impl Workload {
             timeout_ms,
             background: false,
             all_conflicts: false,
+            coverage: None,
         });
         let target = self.rng.index(self.nodes);
         let timeout = u64::from(timeout_ms) * 1_000_000;

@@ -22,7 +22,9 @@ use quorate_runtime::{
     cluster::buckets::Bucket,
     message::{Message, ReplicaKeyState, RpcId, hint::HintMessage},
 };
-use quorate_wire::{Condition, GetReply, Mode, Request, Response, Sites, WriteReply, WriteRequest};
+use quorate_wire::{
+    Condition, GetReply, GetRequest, Mode, Request, Response, Sites, WriteReply, WriteRequest,
+};
 
 use super::{CheckResult, Violation, exempt_if};
 use crate::{
@@ -123,7 +125,8 @@ impl RequestedQuorum {
         if let Request::Put(write) | Request::Delete(write) = request {
             return Self::of_write(machine, write, now);
         }
-        let Request::Get(get) = request else {
+        // A get with a coverage asks for no read quorum.
+        let Request::Get(get @ GetRequest { coverage: None, .. }) = request else {
             return None;
         };
         Some(Self {

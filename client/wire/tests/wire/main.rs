@@ -104,6 +104,7 @@ fn requests_for_keys() -> Vec<(Request, &'static str)> {
                 timeout_ms: 500,
                 background: false,
                 all_conflicts: false,
+                coverage: None,
             }),
             "22000000010000010100000000000000\
              84a66275636b6574a162a36b6579c4016ba17202aa74696d656f75745f6d73cd01f4",
@@ -120,6 +121,7 @@ fn requests_for_keys() -> Vec<(Request, &'static str)> {
                 timeout_ms: 500,
                 background: false,
                 all_conflicts: false,
+                coverage: None,
             }),
             "2b000000010000010100000000000000\
              84a66275636b6574a162a36b6579c4016ba47365656e92c40163c40164aa74696d656f75\

@@ -14,6 +14,8 @@
 //! A listing *with values* contacts only a quorum: one owner for records, the others for digests. It merges
 //! nothing. A key has values only if its copies agree; the client gets the other keys, which repairs them.
 
+mod swept;
+
 use std::collections::BTreeSet;
 
 use bytes::{Buf as _, Bytes};
@@ -43,11 +45,15 @@ use quorate_runtime::{
     resend_timer::ResendTimer,
     scatter_gather::ScatterGather,
 };
-use quorate_wire::{ErrorBody, ErrorCode, KeyItem, KeysReply, KeysRequest, QueryItem, Response};
+use quorate_wire::{
+    Cause, ErrorBody, ErrorCode, KeyItem, KeysReply, KeysRequest, QueryItem, Response,
+};
 
+use self::swept::ListingSweep;
 use super::{
     cursor::CursorScope,
     merge_pages::{MergedPages, RowCopies, result_if_copies_agree},
+    sweep::{Sweep, needs_sweep},
 };
 use crate::{queries::KEYS_PER_PAGE_MAX, strong};
 
@@ -86,6 +92,9 @@ pub(crate) struct ListingOp {
     /// The distinct read quorums of this round's partitions.
     quorums: BTreeSet<Quorum>,
     pages: ScatterGather<ReadRange, RangePage>,
+    /// True if the request has a coverage that needs a sweep. That takes the place of `pages`.
+    is_swept: bool,
+    sweep: Option<Box<ListingSweep>>,
     /// True once this round has asked all owners. Any quorum of them then ends it.
     has_called_all: bool,
     /// The nodes that have a gap at `position`, and if there are any, also the nodes that have timed out.
@@ -117,6 +126,10 @@ impl ListingOp {
             )));
         }
         let deadline = cx.cluster.request_deadline(request.timeout_ms);
+        let coverage = request.coverage.filter(|coverage| needs_sweep(*coverage, &bucket));
+        let sweep =
+            coverage.map(|coverage| Sweep::new(cx, handle, coverage, bucket.clone(), deadline));
+        let sweep = sweep.transpose()?;
         let mut op = Self {
             origin,
             position: decode_cursor(cx.cluster.ring.seed(), bucket.id, &request.cursor)?,
@@ -125,6 +138,8 @@ impl ListingOp {
             round_last_token: 0,
             quorums: BTreeSet::new(),
             pages: ScatterGather::new(handle),
+            is_swept: sweep.is_some(),
+            sweep: None,
             has_called_all: false,
             unusable_nodes: BTreeSet::new(),
             items: Vec::new(),
@@ -133,11 +148,21 @@ impl ListingOp {
             soft_deadline: cx.now.mono + deadline.since(cx.now.mono) / 4 * 3,
             deadline,
         };
-        op.request_next_partitions(cx);
+        if let Some(mut sweep) = sweep {
+            op.begin_sweep(cx, &mut sweep);
+            op.sweep = Some(Box::new(sweep));
+        } else {
+            op.request_next_partitions(cx);
+        }
         Ok(op)
     }
 
     fn partition_read_quorum(&self, cx: &Cx<'_>, partition: Partition) -> Quorum {
+        if self.is_swept {
+            // These are the owners in all sites. The sweep decides how many of them are enough.
+            let (any, placement) = (Threshold::from_counts(1, 0), self.bucket.info.placement());
+            return Quorum::new(any, &cx.cluster.ring, partition, placement);
+        }
         let threshold = Threshold::for_read(&self.bucket.info, self.request.r, Some(0));
         cx.cluster.partition_quorum(&self.bucket.info, partition, threshold)
     }
@@ -150,15 +175,19 @@ impl ListingOp {
         let mut owners = BTreeSet::new();
         let mut quorums = BTreeSet::new();
         let mut last_token = 0;
+        let sites = if self.is_swept { self.bucket.info.site_count() } else { 1 };
         for partition in (first.0..partitions.count()).map(Partition) {
             let quorum = self.partition_read_quorum(cx, partition);
             let new = quorum.missing_voters(|node| owners.contains(&node)).count();
             // A node with a gap at this position may serve a later partition in a round of its own.
             let is_blocked = self.unusable_nodes.iter().any(|node| quorum.has_voter(*node))
-                && !quorum.is_met(|node| {
-                    cx.cluster.can_reach(node) && !self.unusable_nodes.contains(&node)
-                });
-            if partition != first && (owners.len() + new > NODES_PER_ROUND_MAX || is_blocked) {
+                && (self.is_swept
+                    || !quorum.is_met(|node| {
+                        cx.cluster.can_reach(node) && !self.unusable_nodes.contains(&node)
+                    }));
+            if partition != first
+                && (owners.len() + new > sites * NODES_PER_ROUND_MAX || is_blocked)
+            {
                 break;
             }
             owners.extend(quorum.voters());
@@ -246,21 +275,33 @@ impl ListingOp {
     }
 
     /// Adds the keys of this round to the page. Then ends the page, or begins the next round.
-    fn add_round_keys_to_page(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
-        let pages = self.pages.take_responses();
+    fn add_round_keys_to_page(
+        &mut self,
+        cx: &mut Cx<'_>,
+        pages: &LiteMap<NodeId, RangePage>,
+        hints: &LiteMap<NodeId, RangePage>,
+    ) -> StepOutcome {
+        let hinted = hints.values().flat_map(|page| &page.rows);
+        let hinted: BTreeSet<&Bytes> = hinted.map(|row| &row.key).collect();
         self.unusable_nodes.clear();
         let merged = MergedPages::from_pages(
-            pages.iter().map(|(node, page)| (*node, page)),
+            pages.iter().chain(hints.iter()).map(|(node, page)| (*node, page)),
             ScanOrder::Ascending,
         );
         for (store_key, copies) in merged.copies_by_key() {
             let Some(key) = RecordKey::parse_store_key(store_key) else {
                 continue;
             };
-            if self.request.values {
-                self.list_key_with_values(cx, key, copies, &pages);
+            if hinted.contains(store_key) {
+                let (name, sort) = key.key_and_sort_key();
+                if name.starts_with(&self.request.prefix) {
+                    self.add_item(KeyItem { key: name, sort, digest: Some(0), values: None });
+                }
+                self.position = key;
+            } else if self.request.values {
+                self.list_key_with_values(cx, key, copies, pages);
             } else {
-                self.list_key_if_live(cx, key, copies, &pages);
+                self.list_key_if_live(cx, key, copies, pages);
             }
             if self.items.len() >= self.request.limit as usize
                 || self.item_bytes >= PAGE_BYTES
@@ -287,7 +328,7 @@ impl ListingOp {
         // End the page if values were fetched, since they count against the memory limit until the reply.
         let holds_records = self.request.values && pages.values().any(|page| !page.rows.is_empty());
         // Without the deadline, a bucket with few keys in many partitions could time out on every attempt.
-        if holds_records || self.soft_deadline <= cx.now.mono {
+        if holds_records || self.is_swept || self.soft_deadline <= cx.now.mono {
             return self.reply_with_page(cx, Some(self.next_page_cursor(cx)));
         }
         cx.shrink_read_result_memory(&mut self.origin, self.item_bytes);
@@ -321,7 +362,8 @@ impl ListingOp {
         }
         let is_intact = |node| pages.contains_key(&node) && !corrupt.contains(&node);
         let now_ms = cx.now_for_expiry_check(&merged);
-        let is_sure = quorum.is_met(is_intact) && now_ms.is_some();
+        let may_be_newer = self.is_swept && !corrupt.is_empty();
+        let is_sure = quorum.is_met(is_intact) && now_ms.is_some() && !may_be_newer;
         let state = merged.state_visible_at(now_ms.unwrap_or(0));
         let mut live = state.visible_values(now_ms.unwrap_or(0)).peekable();
         if live.peek().is_some() || !is_sure {
@@ -421,12 +463,18 @@ impl ListingOp {
         if !self.unusable_nodes.is_empty() {
             message.extend([". ", CORRUPTION_ADVICE]);
         }
-        ErrorBody::new(ErrorCode::Unavailable, message)
+        let cause = self.request.coverage.map(|_| Cause::ReadQuorum);
+        ErrorBody { cause, ..ErrorBody::new(ErrorCode::Unavailable, message) }
     }
 }
 
 impl Operation for ListingOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
+        if let Some(mut sweep) = self.sweep.take() {
+            let outcome = self.step_sweep(cx, &mut sweep, input);
+            self.sweep = Some(sweep);
+            return outcome.unwrap_or_else(|error| cx.finish_with_error(self.origin, error));
+        }
         match input {
             Input::Reply(reply) => match self.pages.unpack_awaited_reply(cx, reply) {
                 Some((node, Ok(page))) => {
@@ -466,13 +514,15 @@ impl Operation for ListingOp {
             Input::Notice(_) | Input::GcEpochRaised => {}
         }
         if self.is_round_over() {
-            return self.add_round_keys_to_page(cx);
+            let pages = self.pages.take_responses();
+            return self.add_round_keys_to_page(cx, &pages, &LiteMap::new());
         }
         self.next_wakeup()
     }
 
     fn next_wakeup(&self) -> StepOutcome {
-        self.pages.next_wakeup(self.deadline)
+        let of_sweep = self.sweep.as_ref().map(|sweep| sweep.next_wakeup());
+        of_sweep.unwrap_or_else(|| self.pages.next_wakeup(self.deadline))
     }
 
     fn operation_flags(&self) -> OperationFlags {

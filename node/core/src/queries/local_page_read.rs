@@ -2,15 +2,15 @@
 //!
 //! Most pages take one scan. A feed's page begins with a scan of the log. A listing continues scanning while
 //! too few keys match its prefix. An inspection (`verify`) skips unreadable ranges, and scans again. A
-//! measurement of sizes leaves its scans to `size_sampler`.
+//! measurement of sizes leaves its scans to `size_sampler`. The keys of hints come from memory.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use quorate_model::{
     key::store_key_successor,
     storage::{
-        RecordKey, ScanBounds, ScanResult, Table, UnreadableError,
+        BucketId, RecordKey, ScanBounds, ScanResult, Table, UnreadableError,
         merkle_trie::MerkleDepth,
         scan::{ScanOrder, StoreRange, token_of_store_key},
     },
@@ -19,7 +19,8 @@ use quorate_ring::{NodeId, PartitionCount};
 use quorate_runtime::{
     context::Cx,
     message::range_read::{
-        PAGE_BYTES, PageExtra, PageRejection, RangePage, RangeReadPurpose, ReadRange, page_digest,
+        PAGE_BYTES, PageExtra, PageRejection, RangePage, RangeReadPurpose, ReadRange, Row,
+        page_digest,
     },
 };
 
@@ -81,6 +82,10 @@ impl PageRead {
             self.is_reading_log = true;
             return Ok(Some((Table::Feed, bounds)));
         }
+        if let RangeReadPurpose::HintKeys { bucket } = self.request.kind {
+            self.add_hint_keys(cx, bucket);
+            return Ok(None);
+        }
         if let RangeReadPurpose::Sizes { ranges, time_ms } = self.request.kind {
             let Some(ranges) = PartitionCount::new(ranges) else {
                 return Ok(None);
@@ -90,6 +95,41 @@ impl PageRead {
             self.sampler = Some(Box::new(sampler));
         }
         Ok(self.next_row_scan(cx))
+    }
+
+    /// Fills the page from the index of hints, which has a sorted list of keys for each owner.
+    fn add_hint_keys(&mut self, cx: &Cx<'_>, bucket: BucketId) {
+        let index = cx.replica.hint_index();
+        let (first, last) = self.remaining.token_range().into_inner();
+        let start = RecordKey::parse_store_key(&self.remaining.start)
+            .unwrap_or_else(|| RecordKey::token_lower_bound(first));
+        // The range begins at the successor of a key, which is that key and a zero byte.
+        let before = start.key.slice(..start.key.len().saturating_sub(1));
+        let before = RecordKey::new(start.token, start.bucket, before);
+        let mut keys = BTreeSet::new();
+        let mut stops = Vec::new();
+        for owner in index.hint_target_nodes() {
+            let hints = index.keys_after(owner, Some(&before)).map(|(key, _)| key);
+            let mut found = 0;
+            for (examined, key) in hints.take_while(|key| key.token <= last).enumerate() {
+                if key.bucket == bucket {
+                    keys.insert(key);
+                    found += 1;
+                    if found == self.rules.rows_max {
+                        stops.push(key.clone());
+                        break;
+                    }
+                } else if examined >= cx.limits.listing_records_max && first < key.token {
+                    stops.push(RecordKey::new(key.token, bucket, Bytes::new()));
+                    break;
+                }
+            }
+        }
+        stops.extend(keys.iter().nth(self.rules.rows_max - 1).map(|key| (*key).clone()));
+        let stop = stops.into_iter().min();
+        let keys = keys.into_iter().take_while(|key| stop.as_ref().is_none_or(|stop| *key <= stop));
+        self.page.rows = keys.map(|key| Row { key: key.store_key(), ..Row::default() }).collect();
+        self.page.last_key = stop.map(|stop| stop.store_key());
     }
 
     /// Adds the result of a scan to the page. `more` is true if the scan has stopped at a limit.

@@ -117,7 +117,7 @@ impl ScanRules {
         };
         let inspection = one_scan(RangeReadConcurrencyPool::Inspections, rows, ADMIN_SCAN_BYTES);
         match &request.kind {
-            RangeReadPurpose::Keys { bucket, .. } => Self {
+            RangeReadPurpose::Keys { bucket, .. } | RangeReadPurpose::HintKeys { bucket } => Self {
                 bucket: Some(*bucket),
                 scan_records: LISTING_SCAN_RECORDS.min(cx.limits.listing_records_max),
                 scans_until_full: true,
@@ -209,6 +209,9 @@ pub(super) fn check_no_rows_missing(
         RangeReadPurpose::Keys { .. }
         | RangeReadPurpose::Records { .. }
         | RangeReadPurpose::Sizes { .. } => None,
+        RangeReadPurpose::HintKeys { .. } => {
+            (!cx.replica.hint_index().has_indexed_all_hints()).then_some(PageRejection::Busy)
+        }
         RangeReadPurpose::Items { collection, .. } => (is_strong_key(cx, collection)
             && !cx.may_vote_in_paxos(collection))
         .then_some(PageRejection::NotVoting),
@@ -273,6 +276,7 @@ pub(super) fn initial_page_metadata(
         | RangeReadPurpose::Items { .. }
         | RangeReadPurpose::Index(_)
         | RangeReadPurpose::Quarantine
+        | RangeReadPurpose::HintKeys { .. }
         | RangeReadPurpose::Sizes { .. } => None,
         // Capture the log head first, so that any change that the scan misses comes after it in the log.
         RangeReadPurpose::Changes(log) => {
@@ -373,7 +377,7 @@ impl<'a> RowBuilder<'a> {
                 return has_moved.then_some(row);
             }
             RangeReadPurpose::Quarantine => row.record = value.clone(),
-            RangeReadPurpose::Sizes { .. } => return None,
+            RangeReadPurpose::Sizes { .. } | RangeReadPurpose::HintKeys { .. } => return None,
         }
         // Copy the key: a slice would keep the store's whole buffer in memory, values included.
         row.key = Bytes::copy_from_slice(store_key);

@@ -46,7 +46,7 @@ pub fn fill_salvage_versions(row: &mut QuarantineRow, state: &VersionSet, now_ms
 
 /// Adds the document conflicts that [`to_version_with_conflicts`] has omitted, as far as they fit in a
 /// response frame.
-pub(crate) fn add_conflicts_that_fit_frame(state: &VersionSet, versions: &mut [Version]) {
+pub fn add_conflicts_that_fit_frame(state: &VersionSet, versions: &mut [Version]) {
     for version in versions.iter_mut().filter(|version| version.omitted_conflicts > 0) {
         add_document_conflicts(state, version, RESPONSE_BYTES_MAX / 4 * 3);
     }

@@ -138,6 +138,11 @@ pub enum RangeReadPurpose {
         /// The receiver stops reading after this many milliseconds.
         time_ms: u32,
     },
+    /// For a listing: the keys of a bucket for which the receiver has hints.
+    HintKeys {
+        /// The bucket.
+        bucket: BucketId,
+    },
 }
 
 impl RangeReadPurpose {
@@ -148,6 +153,7 @@ impl RangeReadPurpose {
             | Self::Records { .. }
             | Self::Items { .. }
             | Self::Index(_)
+            | Self::HintKeys { .. }
             | Self::Changes(_) => TrafficClass::Data,
             Self::Inspection
             | Self::Transfer { .. }

@@ -166,6 +166,7 @@ fn build_get_request(
         timeout_ms: parse_timeout_ms(query.timeout.as_deref())?,
         background: false,
         all_conflicts: false,
+        coverage: None,
     })
 }
 

@@ -1,7 +1,7 @@
 //! `quorate backup`: copies buckets into files while the cluster stays online.
 //!
-//! The command reads every key as an ordinary client does. A backup therefore contains every write that was
-//! acknowledged before it began, but it is not a point-in-time snapshot.
+//! A backup contains every write that was acknowledged before it began, or else is marked as partial. It is
+//! not a point-in-time snapshot.
 
 mod access_rules;
 mod auto;
@@ -41,11 +41,11 @@ use self::{
     copy::{back_up_buckets, fetch_cluster_time_ms},
     encryption::{EncryptionKeys, RecipientArgs},
     folder::BackupFolder,
-    manifest::{BaseBackupRef, Manifest},
+    manifest::{BaseBackupRef, BucketBackup, Manifest},
     prune::{PruneArgs, parse_period},
     read::{BackupChain, BackupCorruption, BackupReadArgs, DecryptionKeyArgs, RecordReadResult},
     series::{BackupChoice, BackupSeries, parse_time_from_backup_name, select_backup},
-    totals::BackupTotals,
+    totals::{BackupTotals, describe_gap},
 };
 use crate::cli::{
     failure::Failure,
@@ -63,7 +63,11 @@ use crate::cli::{
 
 pub(crate) use self::restore::RestoreArgs;
 
-/// Copy buckets into a new directory, with all siblings and settings.
+const PARTIAL_BACKUP_ADVICE: &str = "Acknowledged writes may be missing. Check `quorate cluster status`, \
+                                     and take another backup; an incremental one fills the gaps too";
+
+/// Copy buckets into a new directory, with all siblings and settings. Exits with 1 if so many nodes are
+/// unreachable that acknowledged writes may be missing.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub(crate) struct BackupArgs {
@@ -227,7 +231,6 @@ impl BackupArgs {
             "start the backup again in a new directory",
         )?;
         manifest.save_unfinished(&folder)?;
-        warn_of_undelivered_hints(client).await?;
         let advice = if keys.has_encryption_keys() && !keys.has_decryption_keys() {
             "run the same command with --identity FILE to resume the backup"
         } else {
@@ -235,20 +238,13 @@ impl BackupArgs {
         };
         let _interrupt = exit_on_interrupt(advice)?;
         let copied = back_up_buckets(client, manifest, folder, base_chain, retry_for).await;
-        let (manifest, unreadable) = copied.map_err(|mut failure| {
+        let manifest = copied.map_err(|mut failure| {
             failure.advice = (failure.code != ErrorCode::NotFound).then(|| advice.to_owned());
             failure
         })?;
-        if let Some(Failure { code, message, .. }) = unreadable {
-            let missing = manifest.missing_buckets().join(", ");
-            let message = format!(
-                "the backup in {} is finished, but lacks buckets that could not be read: {missing}. Fix \
-                 the cause, and take another backup. The first error was: {message}",
-                target.display()
-            );
-            return Err(Failure::new(code, message));
-        }
-        if let Some(name) = self.bucket.iter().find(|name| manifest.bucket(name).is_none()) {
+        if let Some(name) =
+            self.bucket.iter().find(|name| !manifest.selected_buckets.contains(name))
+        {
             let message =
                 format!("the backup is finished without bucket {name}, which was dropped");
             return Err(Failure::new(ErrorCode::UnknownBucket, message));
@@ -289,6 +285,7 @@ impl BackupArgs {
         let id = client.op_id().to_string();
         let mut manifest =
             Manifest::new(id, Manifest::cluster_id_text(client), seed, rfc3339(now_ms));
+        manifest.named = !self.auto;
         manifest.selected_buckets = chosen;
         manifest.recipients = folder.keys.recipients();
         if let Some(since) = since {
@@ -392,20 +389,9 @@ fn check_not_backup_series_root(folder: &BackupFolder) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Warns if nodes hold hints. A key that exists only in hints is not listed, so the backup misses
-/// it.
-async fn warn_of_undelivered_hints(client: &Client) -> Result<(), Failure> {
-    let status = client.admin().status().await?;
-    let hints: u64 = status.nodes.iter().map(|node| node.hints_held).sum();
-    if hints != 0 {
-        print_to_stderr(&format!(
-            "{hints} hints have not been delivered yet, so the backup may miss keys that were \
-             written while all their replicas were down. Run `{} cluster wait-converged` to wait \
-             for hinted handoff",
-            program_path()
-        ));
-    }
-    Ok(())
+fn describe_missing_buckets(manifest: &Manifest) -> impl Iterator<Item = String> {
+    let missing = manifest.missing_buckets().into_iter();
+    missing.map(|name| format!("bucket {name} could not be read, and is missing"))
 }
 
 fn print_summary(
@@ -421,11 +407,13 @@ fn print_summary(
         totals.bytes += part.bytes;
         totals.add_unreadable_keys(part, |_| true);
     }
-    let exit = totals.exit_code();
+    let exit = u8::from(manifest.is_partial());
     let mut json = totals.to_json(began);
+    json["partial"] = manifest.is_partial().into();
+    json["missing_buckets"] = manifest.missing_buckets().into();
     json["target"] = target.to_string().into();
     out.print(json, || {
-        let state = if exit == 0 { "ok" } else { "incomplete" };
+        let state = if exit == 0 { "ok" } else { "partial" };
         let mut lines = vec![format!(
             "{state}  {} keys of {} buckets, {}, in {:.1} s",
             totals.keys,
@@ -434,6 +422,10 @@ fn print_summary(
             began.elapsed().as_secs_f64()
         )];
         lines.extend(totals.corruption_report_lines());
+        lines.extend(describe_missing_buckets(manifest));
+        if exit != 0 {
+            lines.push(PARTIAL_BACKUP_ADVICE.to_owned());
+        }
         lines.push(format!("the backup started at {}, and may lack later writes", manifest.began));
         let identity = if manifest.recipients.is_empty() { "" } else { " --identity FILE" };
         lines.push(format!(
@@ -464,13 +456,17 @@ fn verify(chain: &BackupChain, out: &mut CommandOutput) -> Result<u8, Failure> {
         totals.add_unreadable_keys(part, |_| true);
     }
     let exit = totals.exit_code();
-    if exit == 0 {
+    if !totals.has_corruption() {
         chain
             .newest_manifest()
             .check_no_bucket_missing("The other buckets are intact; take a new backup")?;
     }
     out.print(totals.to_json(began), || {
-        let state = if exit == 0 { "ok" } else { "corrupt" };
+        let state = match exit {
+            0 => "ok",
+            _ if totals.has_corruption() => "corrupt",
+            _ => "partial",
+        };
         let mut lines = vec![format!(
             "{state}  {} keys with {} values can be read, {}",
             totals.keys,
@@ -478,10 +474,12 @@ fn verify(chain: &BackupChain, out: &mut CommandOutput) -> Result<u8, Failure> {
             format_size(totals.bytes)
         )];
         lines.extend(totals.corruption_report_lines());
-        if exit != 0 {
-            let advice = "Take a full backup (in a series, with --auto --full-every 0s), and delete no \
-                          older backups until it is verified";
-            lines.push(advice.to_owned());
+        if totals.has_corruption() {
+            lines.push(
+                "Take a full backup, and delete no older ones until it is verified".to_owned(),
+            );
+        } else if exit != 0 {
+            lines.push(PARTIAL_BACKUP_ADVICE.to_owned());
         }
         lines
     })?;
@@ -533,9 +531,10 @@ fn show_manifest(folder: &BackupFolder, out: &mut CommandOutput) -> Result<(), F
             ]
         });
         lines.extend(format_table(columns, rows));
-        let missing = manifest.missing_buckets().into_iter();
-        lines
-            .extend(missing.map(|name| format!("bucket {name} could not be read, and is missing")));
+        for BucketBackup { settings, gap, .. } in &manifest.buckets {
+            lines.extend(gap.iter().map(|gap| describe_gap(&settings.name, gap)));
+        }
+        lines.extend(describe_missing_buckets(&manifest));
         lines
     })
 }

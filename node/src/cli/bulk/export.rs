@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 
 use super::{
     progress_counters::ProgressCounters,
-    record::{BucketScan, BulkRecord, check_bucket_not_dropped},
+    record::{BucketScan, BulkRecord, DEFAULT_PATIENCE, ScanCoverage, check_bucket_not_dropped},
 };
 use crate::cli::{
     failure::Failure,
@@ -25,7 +25,8 @@ use crate::cli::{
     },
 };
 
-/// Print every key of a bucket with its values.
+/// Print every key of a bucket with its values. Exits with 1 if so many nodes are unreachable that
+/// acknowledged writes may be missing.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ExportArgs {
     /// The bucket.
@@ -33,10 +34,9 @@ pub(crate) struct ExportArgs {
     /// The output format.
     #[arg(long, value_enum, default_value_t = ExportFormat::Jsonl)]
     format: ExportFormat,
-    /// Read quorum; defaults to the bucket's r. With 1, a single surviving replica is enough.
-    /// Reading from all replicas also repairs them.
-    #[arg(long)]
-    r: Option<u8>,
+    /// Has no effect, because all reachable replicas are read.
+    #[arg(long = "r", hide = true)]
+    _r: Option<u8>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -81,11 +81,14 @@ impl ExportArgs {
                 "tsv has no column for sort keys; export this bucket as jsonl",
             ));
         }
+        let patience = retry_for.unwrap_or(DEFAULT_PATIENCE);
+        let coverage = ScanCoverage::plan(client, &bucket, patience).await?;
+        let mut gap = None;
         let mut pages = BucketScan::new(
             client,
             &bucket,
             raw::ring(client).await?.ring.seed(),
-            self.r,
+            coverage,
             retry_for,
             Bytes::new(),
             &tally,
@@ -95,6 +98,7 @@ impl ExportArgs {
             if let Some((_, failure)) = page.corrupt.into_iter().next() {
                 return Err(failure);
             }
+            gap = page.gap;
             for record in &page.records {
                 match self.format {
                     ExportFormat::Jsonl => {
@@ -109,7 +113,13 @@ impl ExportArgs {
         }
         out.flush()?;
         check_bucket_not_dropped(client, &bucket).await?;
-        Ok(losses.print_summary())
+        if let Some(gap) = &gap {
+            print_to_stderr(&format!(
+                "the export is partial, and may lack acknowledged writes: {gap}. Check `quorate cluster \
+                 status`, and export again"
+            ));
+        }
+        Ok(losses.print_summary() | u8::from(gap.is_some()))
     }
 
     fn print_record(

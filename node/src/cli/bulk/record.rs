@@ -1,11 +1,13 @@
 //! Records (keys with all their values): their JSON lines, and reading and writing them in bulk.
 
+mod coverage;
 mod json_line;
 mod parallel_listing;
 mod scan;
 mod writer;
 
 pub(crate) use self::{
+    coverage::{DEFAULT_PATIENCE, ScanCoverage},
     json_line::{BulkRecord, BulkSibling, RECORD_LINE_BYTES_MAX, decode_key},
     scan::{BucketScan, ValuePage, ValueSummary, bucket_id, check_bucket_not_dropped},
     writer::{

@@ -153,7 +153,7 @@ fn restored_lww_value_loses_to_unseen_newer_write() {
 #[test]
 fn backup_to_failing_target_never_appears_complete() {
     let dev = DevCluster::start();
-    dev.ok(&["bucket", "create", "all", "--r", "3"]);
+    dev.ok(&["bucket", "create", "all", "--w", "1"]);
     dev.ok(&["put", "all", "k", "v", "--w", "3"]);
     let path = |name: &str| dev.dir.path().join(name);
     fs::write(path("file"), "").unwrap();
@@ -162,7 +162,7 @@ fn backup_to_failing_target_never_appears_complete() {
     // The backups wait for the stopped third node, while the test breaks their target directories.
     dev.node("stop", 3);
     let running = ["gone", "blocked"].map(|name| {
-        let backup = dev.command(&["backup", name]).stdout(Stdio::piped()).spawn();
+        let backup = dev.command(&["backup", name, "--timeout=5m"]).stdout(Stdio::piped()).spawn();
         wait_until("the backup has begun", || path(name).join("unfinished.json").exists());
         (name, backup)
     });
@@ -394,24 +394,21 @@ fn incremental_backup_fails_on_unreadable_base_and_resumes() {
 }
 
 #[test]
-fn unreadable_bucket_fails_backup_but_others_are_backed_up() {
+fn gap_in_one_bucket_leaves_the_others_complete() {
     let dev = DevCluster::start();
-    for line in ["bucket create all --r 3", "put all k v --w 3", "put default k v --w 3"] {
+    for line in ["bucket create all --w 1", "put all k v --w 3", "put default k v --w 3"] {
         dev.ok(&words(line));
     }
     dev.node("stop", 3);
-    let failed = dev.fails(5, "unavailable", &words("backup root --auto --timeout 3s"));
-    assert!(failed.json.to_string().contains("could not be read: all"), "{}", failed.json);
-    let list = dev.ok(&words("backup list root")).json;
-    assert_eq!(list["backups"][0]["state"], "partial");
-    assert_eq!(list["backups"][0]["complete"], false);
-    dev.fails(1, "internal", &words("backup verify root"));
+    let partial = dev.run(&words("backup root --auto --timeout 5s"));
+    assert_eq!((partial.exit, &partial.json["keys"]), (1, &json!(2)), "{}", partial.json);
+    assert!(partial.json["gaps"].as_object().unwrap().keys().eq(["all"]), "{}", partial.json);
+    assert_eq!(dev.ok(&words("backup list root")).json["backups"][0]["complete"], false);
 
     dev.node("start", 3);
     dev.ok(&words("restore root --bucket default --as copy"));
     assert_eq!(dev.ok(&words("get copy k")).values(), ["v"]);
-    let whole = dev.run(&words("restore root --merge"));
-    assert_eq!((whole.exit, &whole.json["missing_buckets"]), (1, &json!(["all"])));
-    dev.ok(&words("backup root --auto"));
+    assert_eq!(dev.run(&words("restore root --merge")).exit, 1);
+    dev.ok(&words("backup root --auto --timeout 60s"));
     assert_eq!(dev.ok(&words("backup verify root")).json["keys"], 3);
 }

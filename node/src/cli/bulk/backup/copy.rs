@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorate_client::Client;
 use quorate_ring::Token;
 use quorate_server::view::text_formats::rfc3339;
-use quorate_wire::{ErrorCode, Mode};
+use quorate_wire::ErrorCode;
 use tokio::{sync::mpsc, task::spawn_blocking};
 
 use super::{
@@ -27,7 +27,10 @@ use crate::cli::{
     bulk::{
         progress::ProgressDisplayTask,
         progress_counters::ProgressCounters,
-        record::{BucketScan, ClusterTimeAtStart, ValuePage, bucket_id, check_bucket_not_dropped},
+        record::{
+            BucketScan, ClusterTimeAtStart, DEFAULT_PATIENCE, ScanCoverage, ValuePage, bucket_id,
+            check_bucket_not_dropped,
+        },
     },
     failure::Failure,
     terminal::output::print_to_stderr,
@@ -36,7 +39,7 @@ use crate::cli::{
 /// The number of pages of records that may wait for the thread that writes the backup's files.
 const QUEUED_PAGES_MAX: usize = 4;
 
-/// Copies the chosen buckets, and finishes the backup. Also returns the first error of an unreadable bucket.
+/// Copies the chosen buckets, and finishes the backup.
 ///
 /// An unreadable bucket is left out, so that it cannot prevent the backups of the others. If the others are
 /// unreadable too, the backup stays unfinished and keeps its progress.
@@ -46,7 +49,7 @@ pub(super) async fn back_up_buckets(
     folder: BackupFolder,
     base_chain: Option<BackupChain>,
     retry_for: Option<Duration>,
-) -> Result<(Manifest, Option<Failure>), Failure> {
+) -> Result<Manifest, Failure> {
     let tally = Arc::new(ProgressCounters::default());
     let position = Arc::new(AtomicU64::new(0));
     let count = manifest.selected_buckets.len() as u64;
@@ -56,7 +59,6 @@ pub(super) async fn back_up_buckets(
     });
     let folder = Arc::new(folder);
     let base_chain = Arc::new(base_chain);
-    let mut first_failure = None;
     let copied = Box::pin(async {
         let names = manifest.selected_buckets.clone();
         let mut unreadable = Vec::new();
@@ -81,7 +83,6 @@ pub(super) async fn back_up_buckets(
                 return Err(failure);
             }
             print_to_stderr(&format!("warning: bucket {name} is left out: {failure}"));
-            first_failure.get_or_insert(failure);
             // A resumed backup must finish a partly copied bucket before it tries this one again.
             manifest.selected_buckets.sort_by_key(|other| other == name);
             manifest.remove_bucket(&folder, name)?;
@@ -105,7 +106,7 @@ pub(super) async fn back_up_buckets(
     }
     manifest.ended = Some(rfc3339(fetch_cluster_time_ms(client, retry_for).await?));
     manifest.save_finished(&folder)?;
-    Ok((manifest, first_failure))
+    Ok(manifest)
 }
 
 /// Returns the cluster time. Backups use no other time, because the clock of this machine may be wrong.
@@ -180,30 +181,34 @@ impl BucketBackupTask {
         let name = self.name.clone();
         let begins = self.progress_start;
         let retry_for = self.retry_for;
-        let mut changed = None;
+        // Nodes that have not returned for one bucket are not awaited again for the next.
+        let has_gap = manifest.buckets.iter().any(|part| part.gap.is_some());
+        let patience = if has_gap { Duration::ZERO } else { retry_for.unwrap_or(DEFAULT_PATIENCE) };
         let bucket = match manifest.bucket(&name) {
             Some(part) => part.settings.clone(),
-            None => {
-                let settings = match client.admin().bucket(&name).await {
-                    Ok(settings) => settings,
-                    Err(error) => return Ok(Err(error.into())),
-                };
-                if let Some(chain) = &*self.base_chain {
-                    changed =
-                        changed_keys::keys_changed_since_backup(client, chain, &settings).await;
-                }
-                let cursor = match &changed {
-                    Some((_, cursor)) => Some(cursor.clone()),
-                    None => changed_keys::current_feed_cursor(client, &settings).await,
-                };
-                manifest.buckets.push(BucketBackup {
-                    feed_cursor: cursor.map(|cursor| cursor.to_text()),
-                    settings: settings.clone(),
-                    ..BucketBackup::default()
-                });
-                settings
-            }
+            None => match client.admin().bucket(&name).await {
+                Ok(settings) => settings,
+                Err(error) => return Ok(Err(error.into())),
+            },
         };
+        let coverage = ScanCoverage::plan(client, &bucket, patience).await?;
+        let mut changed = None;
+        if manifest.bucket(&name).is_none() {
+            if coverage.is_feed_enough
+                && let Some(chain) = &*self.base_chain
+            {
+                changed = changed_keys::keys_changed_since_backup(client, chain, &bucket).await;
+            }
+            let cursor = match &changed {
+                Some((_, cursor)) => Some(cursor.clone()),
+                None => changed_keys::current_feed_cursor(client, &bucket).await,
+            };
+            manifest.buckets.push(BucketBackup {
+                feed_cursor: cursor.map(|cursor| cursor.to_text()),
+                settings: bucket.clone(),
+                ..BucketBackup::default()
+            });
+        }
         let next = manifest.bucket(&name).and_then(|part| part.resume_at.as_ref());
         let cursor = next.map_or_else(Bytes::new, ResumePoint::cursor);
         let seed = manifest.seed;
@@ -218,12 +223,10 @@ impl BucketBackupTask {
         let before = manifest.clone();
         // Compress and write in another thread, so that the reads do not wait.
         let writing = spawn_blocking(move || self.write_bucket_files(before, pages));
-        // The change feed reports each change only once, so read from a majority to avoid a stale value.
-        let r = (bucket.feed_ms > 0 && bucket.mode != Mode::Strong)
-            .then(|| bucket.r.max(bucket.n / 2 + 1));
         let settings = bucket.clone();
-        let mut source = BucketScan::new(client, &settings, seed, r, retry_for, cursor, tally)?
-            .with_throttling();
+        let mut source =
+            BucketScan::new(client, &settings, seed, coverage, retry_for, cursor, tally)?
+                .with_throttling();
         if let Some(chain) = &*base_chain {
             source = source.skip_unchanged(Box::new(chain.value_summary_lookup(&name)));
             if let Some((changed, _)) = changed {

@@ -50,6 +50,9 @@ pub(super) struct Manifest {
     pub(super) began: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) ended: Option<String>,
+    /// True if the backup was taken without `--auto`, so that `prune` never deletes it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) named: bool,
     /// The earlier backup that this one builds on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) since: Option<BaseBackupRef>,
@@ -95,6 +98,9 @@ pub(super) struct BucketBackup {
     /// The keys that the backup lacks because no replica could read them; see [`encode_key_and_sort`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) unreadable: Vec<String>,
+    /// Why the backup may lack acknowledged writes of this bucket; absent if it has them all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) gap: Option<String>,
     /// Where an interrupted backup of this bucket continues; absent if the bucket is complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "next")]
@@ -275,6 +281,7 @@ impl Manifest {
             .into_iter()
             .chain(&manifest.ended)
             .chain(manifest.since.iter().map(|base| &base.id))
+            .chain(manifest.buckets.iter().flat_map(|part| &part.gap))
             .chain(&manifest.dropped_buckets)
             .chain(&manifest.recipients);
         for text in shown {
@@ -368,6 +375,12 @@ impl Manifest {
     pub(super) fn missing_buckets(&self) -> Vec<&str> {
         let selected = self.selected_buckets.iter().map(String::as_str);
         selected.filter(|name| self.ended.is_some() && self.bucket(name).is_none()).collect()
+    }
+
+    /// Whether the backup may lack a write that was acknowledged before it began.
+    pub(super) fn is_partial(&self) -> bool {
+        !self.missing_buckets().is_empty()
+            || self.buckets.iter().any(|part| part.gap.is_some() || !part.unreadable.is_empty())
     }
 
     /// Fails if the backup lacks a bucket that could not be read. `outcome` says what the command has done.

@@ -1,6 +1,6 @@
 //! Counts the keys and values of a backup, and reports the corrupt keys and files.
 
-use std::time::Instant;
+use std::{collections::BTreeMap, time::Instant};
 
 use quorate_server::view::{self, data::BucketKeyView};
 use quorate_wire::Name;
@@ -30,6 +30,8 @@ pub(super) struct BackupTotals {
     corrupt_unlisted: u64,
     corrupt_unnamed: u64,
     corrupt_files: Vec<String>,
+    /// The buckets that may lack acknowledged writes, each with the reason.
+    gaps: BTreeMap<String, String>,
 }
 
 impl BackupTotals {
@@ -55,12 +57,13 @@ impl BackupTotals {
         self.corrupt_files.extend(corruption.files);
     }
 
-    /// Adds the selected keys that could not be read when the backup was made.
+    /// Adds the selected keys that could not be read when the backup was made, and the bucket's gap.
     pub(super) fn add_unreadable_keys(
         &mut self,
         part: &BucketBackup,
         is_selected: impl FnMut(&Name) -> bool,
     ) {
+        self.gaps.extend(part.gap.clone().map(|gap| (part.settings.name.clone(), gap)));
         for key in part.unreadable.iter().map(|key| decode_key_and_sort(key)).filter(is_selected) {
             self.count_corrupt_key(&part.settings.name, key);
         }
@@ -68,9 +71,11 @@ impl BackupTotals {
 
     /// Returns the exit code: 1 if anything is missing or corrupt.
     pub(super) fn exit_code(&self) -> u8 {
-        u8::from(
-            !self.corrupt.is_empty() || self.corrupt_unnamed != 0 || !self.corrupt_files.is_empty(),
-        )
+        u8::from(self.has_corruption() || !self.gaps.is_empty())
+    }
+
+    pub(super) const fn has_corruption(&self) -> bool {
+        !self.corrupt.is_empty() || self.corrupt_unnamed != 0 || !self.corrupt_files.is_empty()
     }
 
     pub(super) fn to_json(&self, began: Instant) -> Value {
@@ -81,14 +86,15 @@ impl BackupTotals {
             "keys": self.keys, "siblings": self.siblings, "bytes": self.bytes,
             "damaged": corrupt.collect::<Vec<_>>(),
             "damaged_unnamed": self.corrupt_unnamed + self.corrupt_unlisted,
-            "damaged_files": self.corrupt_files,
+            "damaged_files": self.corrupt_files, "gaps": self.gaps,
             "seconds": (began.elapsed().as_secs_f64() * 1e3).round() / 1e3,
         })
     }
 
-    /// Returns the lines that list the corrupt files and keys.
+    /// Returns the lines that list the gaps, and the corrupt files and keys.
     pub(super) fn corruption_report_lines(&self) -> Vec<String> {
-        let mut lines: Vec<String> = Vec::new();
+        let gaps = self.gaps.iter();
+        let mut lines: Vec<String> = gaps.map(|(bucket, gap)| describe_gap(bucket, gap)).collect();
         lines.extend(self.corrupt_files.iter().map(|file| format!("corrupt file: {file}")));
         let keys = self.corrupt.iter().take(CORRUPT_KEYS_SHOWN);
         lines.extend(
@@ -113,4 +119,8 @@ impl BackupTotals {
         }
         lines
     }
+}
+
+pub(super) fn describe_gap(bucket: &str, gap: &str) -> String {
+    format!("the backup of bucket {bucket} is partial: {gap}")
 }

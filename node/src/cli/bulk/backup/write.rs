@@ -7,7 +7,7 @@ use std::{
 };
 
 use flate2::{Compression, write::GzEncoder};
-use quorate_server::view::data::NameView;
+use quorate_server::view::{data::NameView, escape::escape_line};
 use quorate_wire::Name;
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
@@ -32,6 +32,9 @@ const BLOCK_BYTES: usize = 64 << 10;
 const TARGET_FILE_BYTES: usize = 16 << 20;
 /// A file is also closed after this time, so that a slow backup saves its progress too.
 const FILE_ROTATION_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The reason for a gap can name many nodes, and is cut to this length in the manifest.
+const GAP_REASON_BYTES_MAX: usize = 1 << 10;
 
 /// One line of a backup's index file. It describes one compressed block of the record file.
 #[derive(Serialize)]
@@ -119,6 +122,12 @@ impl<'a, I: Iterator<Item = (KeySortPosition, IndexEntry)>> BucketWriter<'a, I> 
 
     /// Writes the changed records of a page to the open file. The bucket's last page also closes the file.
     pub(super) fn append_page(&mut self, page: ValuePage) -> Result<(), Failure> {
+        if let Some(gap) = &page.gap {
+            let part = self.current_bucket_entry();
+            part.gap = Some(escape_line(gap, GAP_REASON_BYTES_MAX));
+            // The feed would not show the next backup what this one has missed.
+            part.feed_cursor = None;
+        }
         let unreadable = page.corrupt.iter().map(|(key, _)| encode_key_and_sort(key));
         self.current_bucket_entry().unreadable.extend(unreadable);
         self.current_bucket_entry().keys_read += page.records.len() as u64;
@@ -173,9 +182,10 @@ impl<'a, I: Iterator<Item = (KeySortPosition, IndexEntry)>> BucketWriter<'a, I> 
     ) -> Result<(), Failure> {
         let before = |there: &KeySortPosition| position.is_none_or(|position| there < position);
         while let Some(((_, key), entry)) = self.base_entries.next_if(|(there, _)| before(there)) {
-            let is_unreadable =
-                self.current_bucket_entry().unreadable.contains(&encode_key_and_sort(&key));
-            if entry.hash != DELETION_MARKER_HASH && !is_unreadable {
+            let part = self.current_bucket_entry();
+            let may_exist =
+                part.gap.is_some() || part.unreadable.contains(&encode_key_and_sort(&key));
+            if entry.hash != DELETION_MARKER_HASH && !may_exist {
                 let record = BulkRecord { key, siblings: Vec::new() };
                 let line = record.to_line();
                 let hash = DELETION_MARKER_HASH;

@@ -12,7 +12,7 @@ use quorate_runtime::message::BucketId;
 use quorate_wire::{ErrorCode, KeysReply};
 use tokio::task::{JoinHandle, yield_now};
 
-use crate::cli::{bulk::retry::Backoff, failure::Failure};
+use crate::cli::failure::Failure;
 
 /// The keys after `cursor` whose ring token is at most `last_token`.
 struct TokenRange {
@@ -54,36 +54,41 @@ impl ParallelKeyListing {
     }
 
     /// Returns the next page, or `None` at the end. Keeps `concurrency` requests in flight; new ones have the
-    /// options of `keys`, and ask for `limit` keys.
+    /// options of `keys`, and ask for `limit` keys. After an error, the next call repeats that request.
     pub(super) async fn next(
         &mut self,
         keys: &Keys,
         limit: u32,
         concurrency: usize,
-        mut backoff: Backoff<'_>,
     ) -> Result<Option<KeysReply>, Failure> {
-        loop {
-            if let Some(range) = self.unfinished.take() {
-                self.requests.push_front(spawn_range_request(keys, limit, range));
+        if let Some(range) = self.unfinished.take() {
+            self.requests.push_front(spawn_range_request(keys, limit, range));
+        }
+        while self.requests.len() < concurrency
+            && let Some(range) = self.next_token_range()
+        {
+            self.requests.push_back(spawn_range_request(keys, limit, range));
+        }
+        // Let the spawned requests start now, or the nodes would idle while ready pages are processed.
+        yield_now().await;
+        let response = self.requests.next().await.transpose();
+        match response.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))? {
+            None => Ok(None),
+            Some((range, limit, Ok(page))) => {
+                Ok(Some(self.schedule_rest_of_range(&range, limit, page)))
             }
-            while self.requests.len() < concurrency
-                && let Some(range) = self.next_token_range()
-            {
-                self.requests.push_back(spawn_range_request(keys, limit, range));
+            Some((range, _, Err(error))) => {
+                self.unfinished = Some(range);
+                Err(error.into())
             }
-            // Let the spawned requests start now, or the nodes would idle while ready pages are processed.
-            yield_now().await;
-            let response = self.requests.next().await.transpose();
-            match response.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))? {
-                None => return Ok(None),
-                Some((range, limit, Ok(page))) => {
-                    return Ok(Some(self.schedule_rest_of_range(&range, limit, page)));
-                }
-                Some((range, _, Err(error))) => {
-                    self.unfinished = Some(range);
-                    backoff.on_error(error.into()).await?;
-                }
-            }
+        }
+    }
+
+    /// After an error, forgets the later requests too, so that all are sent again with new options.
+    pub(super) fn discard_requests(&mut self) {
+        if let Some(range) = self.unfinished.take() {
+            self.requests = FuturesOrdered::new();
+            self.next_range_start = Some(range.cursor);
         }
     }
 

@@ -1,6 +1,6 @@
 //! Reads a whole bucket, page by page.
 //!
-//! A listing includes a key's values if a quorum agrees on them, so only the other keys need a get. An
+//! A listing includes a key's values if its copies agree, so only the other keys need a get. An
 //! incremental backup requests listings without values as long as few keys have changed.
 
 use std::{
@@ -15,7 +15,7 @@ use quorate_runtime::message::BucketId;
 use quorate_wire::{BucketInfo, ErrorCode, GetReply, KeyItem, KeysReply, Name};
 use serde::{Deserialize, Serialize};
 
-use super::{json_line::BulkRecord, parallel_listing::ParallelKeyListing};
+use super::{coverage::ScanCoverage, json_line::BulkRecord, parallel_listing::ParallelKeyListing};
 use crate::cli::{
     bulk::{progress_counters::ProgressCounters, retry::Backoff},
     failure::Failure,
@@ -76,11 +76,10 @@ pub(crate) struct ValueSummary {
 }
 
 /// Reads the values of keys.
-#[derive(Clone, Copy)]
 struct ValueReader<'a> {
     client: &'a Client,
     bucket: &'a str,
-    r: Option<u8>,
+    coverage: ScanCoverage,
     is_paced: bool,
     retry_for: Duration,
     tally: &'a ProgressCounters,
@@ -94,6 +93,8 @@ pub(crate) struct ValuePage {
     pub(crate) summaries: Vec<(Name, ValueSummary)>,
     /// The keys that no replica can read, and why.
     pub(crate) corrupt: Vec<(Name, Failure)>,
+    /// Why this page or an earlier one may lack acknowledged writes.
+    pub(crate) gap: Option<String>,
     /// Where the next page begins.
     pub(crate) cursor: Option<Bytes>,
     /// The fraction of the time that the busiest node can spare for background reads, in thousandths.
@@ -101,13 +102,13 @@ pub(crate) struct ValuePage {
 }
 
 impl<'a> BucketScan<'a> {
-    /// Starts after `cursor`, which is empty or comes from an earlier page. `r` overrides the bucket's read
-    /// quorum, and a read that misses its quorum is retried for `retry_for`. `seed` is the ring's hash seed.
+    /// Starts after `cursor`, which is empty or comes from an earlier page. A read that fails is retried for
+    /// `retry_for`. `seed` is the ring's hash seed.
     pub(crate) fn new(
         client: &'a Client,
         bucket: &'a BucketInfo,
         seed: u32,
-        r: Option<u8>,
+        coverage: ScanCoverage,
         retry_for: Option<Duration>,
         cursor: Bytes,
         tally: &'a ProgressCounters,
@@ -115,7 +116,7 @@ impl<'a> BucketScan<'a> {
         let reader = ValueReader {
             client,
             bucket: &bucket.name,
-            r,
+            coverage,
             is_paced: false,
             retry_for: retry_for.unwrap_or(DEFAULT_READ_RETRY_TIMEOUT),
             tally,
@@ -165,11 +166,8 @@ impl<'a> BucketScan<'a> {
         let Some(listing) = &mut self.listing else {
             return Ok(self.next_prelisted_page());
         };
-        let reader = self.reader;
+        let reader = &mut self.reader;
         let mut keys = reader.client.bucket(reader.bucket).keys();
-        if let Some(r) = reader.r {
-            keys = keys.r(r);
-        }
         if reader.is_paced {
             keys = raw::background_listing(keys);
         }
@@ -178,7 +176,19 @@ impl<'a> BucketScan<'a> {
         }
         let concurrency =
             if self.is_throttled || self.is_link_slow { 1 } else { CONCURRENT_RANGES };
-        listing.next(&keys, self.page_size, concurrency, reader.backoff()).await
+        let mut backoff = reader.backoff();
+        reader.coverage.on_progress();
+        loop {
+            let keys = reader.coverage.apply_to_listing(keys.clone());
+            let failure = match listing.next(&keys, self.page_size, concurrency).await {
+                Err(failure) => failure,
+                page => return page,
+            };
+            if reader.coverage.on_error(failure, &mut backoff).await? {
+                listing.discard_requests();
+                backoff = reader.backoff();
+            }
+        }
     }
 
     /// Returns the next page, or `None` at the end.
@@ -218,15 +228,13 @@ impl<'a> BucketScan<'a> {
 }
 
 impl<'a> ValueReader<'a> {
-    fn backoff(self) -> Backoff<'a> {
+    fn backoff(&self) -> Backoff<'a> {
         Backoff::new(self.tally, Some(self.retry_for))
     }
 
-    fn build_get(self, Name { key, sort }: Name) -> Get {
-        let mut get = self.client.bucket(self.bucket).get(key).sort(sort);
-        if let Some(r) = self.r {
-            get = get.r(r);
-        }
+    fn build_get(&self, Name { key, sort }: Name) -> Get {
+        let mut get =
+            self.coverage.apply_to_get(self.client.bucket(self.bucket).get(key).sort(sort));
         if self.is_paced {
             get = raw::background_get(get);
         }
@@ -235,13 +243,14 @@ impl<'a> ValueReader<'a> {
 
     /// Reads the items with the indexes in `pending`. Returns the result for each index.
     async fn fetch_missing_values(
-        self,
+        &mut self,
         items: &[KeyItem],
         mut pending: Vec<usize>,
     ) -> Result<BTreeMap<usize, Result<GetReply, Error>>, Failure> {
         let mut backoff = self.backoff();
         let mut results = BTreeMap::new();
         let mut is_retry = false;
+        self.coverage.on_progress();
         while !pending.is_empty() {
             let mut failed = Vec::new();
             for batch in pending.chunks(CONCURRENT_READS) {
@@ -261,16 +270,19 @@ impl<'a> ValueReader<'a> {
             if failed.len() < pending.len() {
                 // The time limit is for a lack of progress, and not for the transfer of the whole page.
                 backoff = self.backoff();
+                self.coverage.on_progress();
             }
-            if let Some((_, error)) = failed.last()
-                && let Err(failure) = backoff.on_error(error.clone().into()).await
-            {
-                // Retries are exhausted. A key without a digest in the listing has only corrupt copies, so
-                // report it and continue. The failure of any other key ends the command.
-                if failed.iter().any(|(at, _)| items[*at].digest.is_some()) {
-                    return Err(failure);
+            if let Some(error) = failed.last().map(|(_, error)| error.clone()) {
+                match self.coverage.on_error(error.into(), &mut backoff).await {
+                    Ok(false) => {}
+                    Ok(true) => backoff = self.backoff(),
+                    // Retries are exhausted. A key without a digest in the listing has corrupt copies, so
+                    // report it and continue. The failure of any other key ends the command.
+                    Err(failure) if failed.iter().any(|(at, _)| items[*at].digest.is_some()) => {
+                        return Err(failure);
+                    }
+                    Err(_) => results.extend(failed.drain(..).map(|(at, error)| (at, Err(error)))),
                 }
-                results.extend(failed.drain(..).map(|(at, error)| (at, Err(error))));
             }
             is_retry = true;
             pending = failed.into_iter().map(|(at, _)| at).collect();
@@ -279,7 +291,7 @@ impl<'a> ValueReader<'a> {
     }
 
     async fn read_page_values(
-        self,
+        &mut self,
         page: KeysReply,
         unchanged: Vec<Option<ValueSummary>>,
     ) -> Result<ValuePage, Failure> {
@@ -293,6 +305,7 @@ impl<'a> ValueReader<'a> {
                 .chain(page.background_share)
                 .fold(DUTY_CYCLE_FULL_PERMILLE, u32::min)
                 .max(DUTY_CYCLE_MIN_PERMILLE),
+            gap: self.coverage.gap.clone(),
             cursor: page.cursor,
             ..ValuePage::default()
         };
