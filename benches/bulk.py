@@ -180,7 +180,8 @@ class LargeClusterBenchmark:
         self.nodes.append(node)
 
     def write(self, bucket, every, version):
-        with self.cluster.pipe(f"import {bucket} - --format tsv", stdin=subprocess.PIPE, stdout=sys.stderr) as loader:
+        line = f"import {bucket} - --format tsv {'--replace' if version else ''}"
+        with self.cluster.pipe(line, stdin=subprocess.PIPE, stdout=sys.stderr) as loader:
             for number in range(0, self.count, every):
                 loader.stdin.write(b"%d\t%s\n" % (number, self.value(number, version)))
             print(f"the import has used {peak_mib(loader.pid)} MiB", file=sys.stderr)

@@ -36,7 +36,7 @@ pub(crate) enum MaintenanceCommand {
     /// Make every node check its stored records and repair corrupt ones.
     #[command(after_help = examples(&["scrub --wait"]))]
     Scrub(scrub::ScrubArgs),
-    /// Reclaim the disk space of deleted, expired, dropped and moved data now.
+    /// Erase deleted, expired, dropped and moved data from the disks now, and reclaim its space.
     #[command(after_help = examples(&["compact"]))]
     Compact(compact::CompactArgs),
     /// Stop a node from serving clients, before a restart.

@@ -4,6 +4,7 @@ pub(crate) mod child_process;
 mod fault_injection;
 mod faults;
 pub(crate) mod support;
+mod whole_batches_and_erasure;
 
 use bytes::Bytes;
 use proptest::prelude::*;

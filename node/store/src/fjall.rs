@@ -7,6 +7,7 @@
 //! - Every batch carries the number of its commit, for the commit marker and for the audit of the journals.
 //!   Otherwise corruption in a journal would silently drop acknowledged batches, and a mere power cut
 //!   could keep the engine from opening.
+//! - A batch enters the memtable item by item, so every read uses a snapshot from between two batches.
 //!
 //! The maintenance thread replaces a corrupt SSTable by its readable parts (`repair`), and reclaims the
 //! space of dead values (`reclaim_space`).
@@ -85,8 +86,7 @@ pub(crate) fn open(
             return Err(EngineOpenError::Error(OpenError::io(&path, &reason)));
         }
     };
-    // With files missing, fjall opens as if it were new, and restarts its sequence numbers. After the next
-    // start, old entries would then hide newer ones.
+    // With files missing, fjall opens as if it were new.
     if let Some(last) = audit.last_commit.filter(|last| *last != sequence) {
         return Err(corrupt(&format!(
             "it opened at commit {sequence}, but its journals end at {last}"

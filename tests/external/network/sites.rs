@@ -148,15 +148,10 @@ fn commit(cluster: &NetnsCluster) {
     cluster.ok(1, &["ring", "wait", "--timeout", "5m"]);
 }
 
-/// Compacts all nodes, and returns whether each node's files contain `MARKER`. Ignores the engine's journal,
-/// which retains deleted records until it is full.
+/// Compacts all nodes, and returns whether each node's files contain `MARKER`.
 fn nodes_with_marker(cluster: &NetnsCluster) -> [bool; 6] {
     retry(cluster, 1, "compact");
-    [1, 2, 3, 4, 5, 6].map(|node| {
-        let files = files_containing(&cluster.dir(node), MARKER);
-        let mut kinds = files.iter().map(|file| file.extension());
-        kinds.any(|kind| kind.is_none_or(|kind| kind != "jnl"))
-    })
+    [1, 2, 3, 4, 5, 6].map(|node| !files_containing(&cluster.dir(node), MARKER).is_empty())
 }
 
 /// A new site receives all keys, and can serve them alone. When the site is removed, it hands off its

@@ -4,7 +4,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     thread,
     time::{Duration, Instant},
 };
@@ -34,7 +34,7 @@ use crate::{
     view::{
         health::{
             CERTIFICATE_RENEWAL_ADVICE, DISK_SPACE_ADVICE, certificate_expiry_warning,
-            disk_full_condition, is_informational,
+            disk_full_condition, is_informational, weak_key_condition,
         },
         text_formats::format_size,
     },
@@ -44,8 +44,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a lasting condition is logged again.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_hours(24);
 const HINT_SPACE_WARNING_PERCENT: usize = 80;
-/// The recommended size limit of a fjall store. Its pauses grow quadratically with the number of files.
-const FJALL_RECOMMENDED_BYTES_MAX: u64 = 30_000_000_000;
+/// The data of a node with which `benches/bulk.py` tests fjall. Its pauses grow quadratically with the size.
+const FJALL_TESTED_GIGABYTES: u64 = 5;
 
 /// The task that keeps the node's conditions up to date.
 pub(crate) struct HealthMonitor {
@@ -103,11 +103,12 @@ impl HealthMonitor {
             );
             all.push(NodeCondition::warning(ConditionKind::WriteStall, message));
         }
-        all.extend(engine_size_warning(
-            name,
-            inner.store.reader().engine_kind(),
-            inner.disk.used_bytes,
-        ));
+        self.host.local_shards.used_bytes.store(inner.disk.used_bytes, Ordering::Relaxed);
+        if self.host.is_first_shard() {
+            let shards = self.host.all_shards();
+            let bytes = shards.map(|shard| shard.local_shards.used_bytes.load(Ordering::Relaxed));
+            all.extend(engine_size_warning(name, inner.store.reader().engine_kind(), bytes.sum()));
+        }
         let needed = disk.free_min.saturating_add(inner.disk.compaction_bytes);
         let lacks_space = inner.node.state_view().is_rebuilding()
             && inner.disk.free_bytes.is_some_and(|free| free < needed);
@@ -196,6 +197,8 @@ impl HealthMonitor {
             );
             all.push(NodeCondition::warning(ConditionKind::CertificateMismatch, message));
         }
+        let version = self.host.cluster_config().version;
+        all.extend(weak_key_condition(name, &credentials, &self.host.tokens.load(), version));
         all
     }
 
@@ -213,14 +216,13 @@ impl HealthMonitor {
     }
 }
 
-/// Warns when the store of node `name` has reached four fifths of what its engine handles well.
+/// Warns when the shards of node `name` together store more than their engine is tested with.
 fn engine_size_warning(name: &str, engine: EngineKind, bytes: u64) -> Option<NodeCondition> {
-    (engine == EngineKind::Fjall && bytes >= FJALL_RECOMMENDED_BYTES_MAX / 5 * 4).then(|| {
+    (engine == EngineKind::Fjall && bytes > FJALL_TESTED_GIGABYTES * 1_000_000_000).then(|| {
         let message = format!(
-            "{name} stores {} with the fjall engine, which delays requests beyond {}: add nodes, or \
-             rebuild {name} with engine = \"rocksdb\"",
-            format_size(bytes),
-            format_size(FJALL_RECOMMENDED_BYTES_MAX)
+            "{name} stores {} with the fjall engine, which is tested only up to \
+             {FJALL_TESTED_GIGABYTES} GB: add nodes, or rebuild {name} with engine = \"rocksdb\"",
+            format_size(bytes)
         );
         NodeCondition::warning(ConditionKind::EngineLimit, message)
     })
@@ -308,11 +310,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn engine_size_warning_is_fjall_only_and_precedes_limit() {
-        let at =
-            |engine, gigabytes: u64| engine_size_warning("n1", engine, gigabytes * 1_000_000_000);
-        assert_eq!(at(EngineKind::Fjall, 23), None);
-        assert!(at(EngineKind::Fjall, 24).is_some_and(|condition| !condition.critical));
-        assert_eq!(at(EngineKind::RocksDb, 1_000), None);
+    fn engine_size_warning_is_fjall_only_and_begins_above_the_tested_size() {
+        let tested = FJALL_TESTED_GIGABYTES * 1_000_000_000;
+        let at = |engine, bytes| engine_size_warning("n1", engine, bytes);
+        assert_eq!(at(EngineKind::Fjall, tested), None);
+        assert!(at(EngineKind::Fjall, tested + 1).is_some_and(|condition| !condition.critical));
+        assert_eq!(at(EngineKind::RocksDb, u64::MAX), None);
     }
 }

@@ -9,7 +9,7 @@ use std::{
     net::SocketAddr,
     sync::{
         Arc, OnceLock, Weak,
-        atomic::{AtomicBool, AtomicU8, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -39,6 +39,8 @@ pub(super) struct LocalShards {
     is_ready: AtomicBool,
     /// The result of the last health check.
     pub(super) critical_condition: ArcSwapOption<NodeCondition>,
+    /// The size of the store at the last health check.
+    pub(super) used_bytes: AtomicU64,
 }
 
 impl LocalShards {
@@ -53,6 +55,7 @@ impl LocalShards {
             ring_shards: AtomicU8::new(0),
             is_ready: AtomicBool::new(false),
             critical_condition: ArcSwapOption::empty(),
+            used_bytes: AtomicU64::new(0),
         }
     }
 

@@ -27,7 +27,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_hours(24);
 /// reopens.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Reclaim the disk space of deleted, expired, dropped and moved data now; exit code 1 if a node fails.
+/// Erase deleted, expired, dropped and moved data now, and reclaim its space; exit code 1 if a node fails.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CompactArgs {}
 

@@ -2,6 +2,8 @@
 #![expect(clippy::disallowed_methods, reason = "tests that wait for threads")]
 
 use std::{
+    fs,
+    path::Path,
     thread,
     time::{Duration, Instant},
 };
@@ -39,6 +41,14 @@ pub(crate) fn compact(engine: &DiskEngine) -> Option<String> {
         engine.reader.compaction_progress().completed_request == request_seq
     });
     engine.reader.compaction_progress().failure
+}
+
+/// Returns whether `path`, or any file below it, contains `pattern`. Skips files that disappear meanwhile.
+pub(crate) fn any_file_contains(path: &Path, pattern: &[u8]) -> bool {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().any(|entry| any_file_contains(&entry.path(), pattern)),
+        Err(_) => fs::read(path).is_ok_and(|bytes| find_bytes(&bytes, pattern).is_some()),
+    }
 }
 
 pub(crate) fn find_bytes(bytes: &[u8], pattern: &[u8]) -> Option<usize> {

@@ -56,7 +56,8 @@ pub(crate) trait EngineAdapter: Any + Send + Sync {
     fn close(&self);
 }
 
-/// Read access to an engine. It is not a snapshot: each call sees the latest batches.
+/// Read access to an engine. Each call sees only whole batches, including all that were written before the
+/// view was created. A later call may see more of them.
 pub(crate) trait EngineReadView {
     /// Returns `None` only if the key is certainly absent.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError>;

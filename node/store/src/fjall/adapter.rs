@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use fjall::{AbstractTree as _, Database, Keyspace, PersistMode};
+use fjall::{AbstractTree as _, Database, Keyspace, PersistMode, Readable as _, Snapshot};
 
 use super::{
     database::{self, is_corruption},
@@ -68,12 +68,17 @@ pub(super) struct FjallAdapter {
 struct ReadsInProgress {
     current: Arc<()>,
     earlier: Vec<Weak<()>>,
+    /// While a batch is being written, the snapshot that new reads use. One taken meanwhile could include
+    /// a part of the batch, because a flush or compaction that ends makes its sequence number visible.
+    before_batch: Option<Snapshot>,
 }
 
 /// One read in progress.
 struct ReadGuard<'a> {
+    /// `None` if the database is closed, so that no batch can be written during the read.
+    snapshot: Option<Snapshot>,
     keyspace: RwLockReadGuard<'a, Option<Keyspace>>,
-    _batch: Arc<()>,
+    _group: Arc<()>,
 }
 
 impl FjallAdapter {
@@ -103,11 +108,12 @@ impl FjallAdapter {
     }
 
     fn begin_read(&self) -> ReadGuard<'_> {
-        let batch = self.lock_reads_in_progress().current.clone();
-        ReadGuard {
-            keyspace: self.read_handle.read().unwrap_or_else(PoisonError::into_inner),
-            _batch: batch,
-        }
+        // This lock comes first, so that the snapshot belongs to the same database.
+        let keyspace = self.read_handle.read().unwrap_or_else(PoisonError::into_inner);
+        let reads = self.lock_reads_in_progress();
+        let latest = || self.lock_write_handles().as_ref().map(|(db, _)| db.snapshot());
+        let snapshot = reads.before_batch.clone().or_else(latest);
+        ReadGuard { snapshot, keyspace, _group: reads.current.clone() }
     }
 
     pub(super) fn read_with_keyspace<T>(
@@ -285,6 +291,7 @@ impl EngineAdapter for FjallAdapter {
             SyncMode::Now => PersistMode::SyncData,
             SyncMode::Later => PersistMode::Buffer,
         };
+        self.lock_reads_in_progress().before_batch = Some(db.snapshot());
         let mut native =
             fjall::OwnedWriteBatch::with_capacity(db, batch.changes.len()).durability(Some(mode));
         for (key, value) in &batch.changes {
@@ -293,7 +300,9 @@ impl EngineAdapter for FjallAdapter {
                 None => native.remove(&keyspace, &key[..]),
             }
         }
-        native.commit().map_err(|error| self.on_write_error("commit", &error))?;
+        let committed = native.commit();
+        self.lock_reads_in_progress().before_batch = None;
+        committed.map_err(|error| self.on_write_error("commit", &error))?;
         self.last_commit.store(batch.sequence, Ordering::Relaxed);
         Ok(())
     }
@@ -358,7 +367,11 @@ impl ReadGuard<'_> {
 
 impl EngineReadView for ReadGuard<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
-        let value = self.keyspace()?.get(key)?;
+        let keyspace = self.keyspace()?;
+        let value = match &self.snapshot {
+            Some(snapshot) => snapshot.get(keyspace, key)?,
+            None => keyspace.get(key)?,
+        };
         Ok(value.as_deref().map(Bytes::copy_from_slice))
     }
 
@@ -367,12 +380,12 @@ impl EngineReadView for ReadGuard<'_> {
             let (key, value) = entry.into_inner()?;
             Ok((Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
         };
-        match self.keyspace() {
-            Ok(keyspace) => Box::new(
-                engine::reverse_if_descending_scan(keyspace.range(range), reverse).map(copy),
-            ),
-            Err(error) => Box::new(iter::once(Err(error))),
-        }
+        let entries = match (self.keyspace(), &self.snapshot) {
+            (Ok(keyspace), Some(snapshot)) => snapshot.range(keyspace, range),
+            (Ok(keyspace), None) => keyspace.range(range),
+            (Err(error), _) => return Box::new(iter::once(Err(error))),
+        };
+        Box::new(engine::reverse_if_descending_scan(entries, reverse).map(copy))
     }
 
     fn tombstone_limited_scan_end(

@@ -64,6 +64,12 @@ pub(super) fn open(
                 .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
                 .compaction_strategy(Arc::new(compaction))
         })?;
+        // If no journal exists, fjall restarts its sequence numbers. Snapshots would then miss the SSTables'
+        // entries, and compactions would prefer those to newer ones.
+        if let Some(highest) = keyspace.tree.get_highest_seqno() {
+            db.supervisor.seqno.fetch_max(highest + 1);
+            db.supervisor.snapshot_tracker.set(highest + 1);
+        }
         Ok((db, keyspace))
     };
     catch_unwind(AssertUnwindSafe(open)).ok()

@@ -16,7 +16,7 @@
 #![expect(clippy::disallowed_types, reason = "adapters of the real disk may touch files")]
 
 use std::{
-    fs::{File, OpenOptions},
+    fs::{self, File, OpenOptions},
     io::{self, BufReader, Read, Seek, SeekFrom},
     path::{Path, PathBuf},
 };
@@ -109,6 +109,18 @@ impl TornTail {
         journal.set_len(self.intact_bytes)?;
         journal.sync_all()
     }
+}
+
+/// Leaves one empty journal in `engine`. The database must be closed, with all its commits in SSTables.
+pub(super) fn erase_journals(engine: &Path) -> io::Result<()> {
+    let journals = list_journal_files(engine)?;
+    let Some((newest, sealed)) = journals.split_last() else {
+        return Ok(());
+    };
+    sealed.iter().try_for_each(fs::remove_file)?;
+    // If a power cut brought a sealed journal back, the commits of the newest one would count as lost.
+    File::open(engine)?.sync_all()?;
+    File::create(newest)?.sync_all()
 }
 
 /// The journals, oldest first.

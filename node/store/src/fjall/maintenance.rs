@@ -42,8 +42,6 @@ const GARBAGE_SAMPLE_PAUSE_MAX: Duration = Duration::from_mins(2);
 const SSTABLES_PER_GARBAGE_SAMPLE: usize = 16;
 /// At least this many measurements of reclaimable space follow a write, and enough to sample every SSTable.
 const GARBAGE_SAMPLES_MIN: usize = 4;
-/// A compaction that an operator requests rewrites an SSTable if more than 1/200 of it is reclaimable.
-const MANUAL_GARBAGE_RATIO_DIVISOR: u64 = 200;
 
 /// Maintains the engine until it closes.
 pub(super) fn run(fjall: &FjallAdapter, writer: &SharedWriter) {
@@ -160,10 +158,7 @@ impl MaintenanceWorker<'_> {
 
     /// Runs the compaction that an operator has requested. It begins again if a repair interrupts it.
     fn run_requested_compaction(&self, request_seq: u64) {
-        let usages = self.reclaimer().estimate_reclaimable_space(usize::MAX, 0);
-        let failure = usages
-            .and_then(|usages| self.reclaimer().reclaim(usages, MANUAL_GARBAGE_RATIO_DIVISOR))
-            .err();
+        let failure = self.reclaimer().erase_dead_values().err();
         if let Some(error) = &failure {
             self.on_reclaim_error(error.as_ref());
         }

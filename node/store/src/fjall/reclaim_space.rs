@@ -8,24 +8,23 @@
 //!   SSTable only. The database is reopened for each batch of copies. Tombstones stay until fjall compacts
 //!   them. Reopening pauses requests, so the nodes take turns unless the disk is nearly full.
 //!
+//! A compaction that an operator requests leaves no dead value at all, so it also empties the journal. fjall
+//! can do that only by reopening.
+//!
 //! Not decided here: when that happens (`maintenance`).
-#![expect(clippy::disallowed_methods, reason = "a failed flush is detected by a timeout")]
 
-use std::{
-    error::Error,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, error::Error, thread, time::Duration};
 
 use fjall::{AbstractTree as _, Keyspace};
 use lsm_tree::{InternalValue, SeqNo, Table, TableId};
 
 use super::{
-    adapter::FjallAdapter, database::BACKGROUND_THREADS, sstable_rewrite::RewrittenSstable,
+    adapter::FjallAdapter, database::BACKGROUND_THREADS, journal_audit::erase_journals,
+    sstable_rewrite::RewrittenSstable,
 };
 use crate::{
     data_directory::free_bytes,
-    disk::{maintenance::POLL_INTERVAL, writer::SharedWriter},
+    disk::{engine_adapter::EngineAdapter as _, maintenance::POLL_INTERVAL, writer::SharedWriter},
     options::MIB,
 };
 
@@ -33,8 +32,8 @@ use crate::{
 const WAIT_FOR_READERS_MS: u32 = 5_000;
 /// To estimate an SSTable's reclaimable space, one entry is checked for every so many bytes.
 const BYTES_PER_SAMPLED_ENTRY: u64 = 8 << 10;
-/// The longest wait for the memtable to be written.
-const MEMTABLE_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often an erasure follows dead values that fjall's own compactions have moved to other SSTables.
+const ERASE_ROUNDS_MAX: usize = 8;
 
 type SpaceResult<T> = Result<T, Box<dyn Error>>;
 
@@ -89,27 +88,97 @@ impl SpaceReclaimer<'_> {
         mut usages: Vec<SstableSpaceUsage>,
         divisor: u64,
     ) -> SpaceResult<()> {
+        if self.can_compact_whole_store(&usages)? {
+            return self.compact_whole_store();
+        }
+        usages.retain(|usage| usage.dead_bytes > usage.bytes / divisor);
+        self.rewrite_sstables(usages)
+    }
+
+    /// Removes every value that has been overwritten or deleted so far from the SSTables and the journals.
+    pub(super) fn erase_dead_values(&self) -> SpaceResult<()> {
+        let usages = self.estimate_reclaimable_space(usize::MAX, 0)?;
+        if self.can_compact_whole_store(&usages)? {
+            self.compact_whole_store()?;
+        } else {
+            self.flush_memtables()?;
+            self.rewrite_all_sstables_with_dead_values()?;
+        }
+        // A small store reopens too quickly to be worth the wait for its turn.
+        if self.fjall.disk_bytes() > self.fjall.options.whole_compaction_bytes_max {
+            self.await_turn_to_reopen(1, 1)?;
+        }
+        let mut writer = self.writer.lock();
+        writer.flush()?;
+        self.flush_memtables()?;
+        // Opening also deletes the files of SSTables that compactions have replaced.
+        let erase = || erase_journals(&writer.directory.engine_path());
+        Ok(self.fjall.reopen(&writer, BACKGROUND_THREADS, erase)?)
+    }
+
+    fn rewrite_all_sstables_with_dead_values(&self) -> SpaceResult<()> {
+        let mut checked = BTreeSet::new();
+        for _ in 0..ERASE_ROUNDS_MAX {
+            let usages = self.find_sstables_with_dead_values(&mut checked)?;
+            let ids: BTreeSet<TableId> = usages.iter().map(|usage| usage.id).collect();
+            self.rewrite_sstables(usages)?;
+            // A copy keeps its id. If one is gone, a compaction may have read the original instead.
+            let version = self.keyspace()?.tree.current_version();
+            if ids.is_subset(&version.iter_tables().map(Table::id).collect()) {
+                return Ok(());
+            }
+        }
+        Err("some deleted values remain, because the node is too busy; compact again under less load".into())
+    }
+
+    /// Searches the SSTables that are not in `checked`, and adds them to it.
+    fn find_sstables_with_dead_values(
+        &self,
+        checked: &mut BTreeSet<TableId>,
+    ) -> SpaceResult<Vec<SstableSpaceUsage>> {
+        let keyspace = self.keyspace()?;
+        let version = keyspace.tree.current_version();
+        let mut usages = Vec::new();
+        for table in version.iter_tables().filter(|table| checked.insert(table.id())) {
+            self.report_progress(50, 0, 1)?;
+            for entry in table.scan()? {
+                if is_overwritten_or_deleted(&keyspace, &entry?)? {
+                    usages.push(estimate_sstable_dead_bytes(&keyspace, table)?);
+                    break;
+                }
+            }
+        }
+        Ok(usages)
+    }
+
+    fn can_compact_whole_store(&self, usages: &[SstableSpaceUsage]) -> SpaceResult<bool> {
         let dead: u64 = usages.iter().map(|usage| usage.dead_bytes).sum();
         let live = self.keyspace()?.disk_space().saturating_sub(dead);
         let options = self.fjall.options;
         // Leave a wide margin: writes continue during the compaction, and other nodes may use the same disk.
         let fits = live + options.memtable_bytes_max <= self.free_bytes()? / 4;
-        if fits && live <= options.whole_compaction_bytes_max {
-            return self.compact_whole_store(options.table_bytes);
+        Ok(fits && live <= options.whole_compaction_bytes_max)
+    }
+
+    fn await_turn_to_reopen(&self, done: usize, all: usize) -> SpaceResult<()> {
+        while self.free_bytes()? >= self.fjall.options.disk_low_bytes
+            && self.fjall.queue.lock_state().reclaim_policy.defers_reopen
+        {
+            self.report_progress(50, done, all + 1)?;
+            self.fjall.queue.sleep(POLL_INTERVAL);
         }
-        usages.retain(|usage| usage.dead_bytes > usage.bytes / divisor);
+        Ok(())
+    }
+
+    /// Replaces these SSTables by copies without their overwritten or deleted values.
+    fn rewrite_sstables(&self, mut usages: Vec<SstableSpaceUsage>) -> SpaceResult<()> {
         // Rewrite SSTables with little live data first: their copies fit on a nearly full disk, and free
         // space for the others.
         usages.sort_by_key(SstableSpaceUsage::live_bytes);
         let mut done = 0;
         while done < usages.len() {
             let drafts = self.rewrite_sstable_batch(&usages, &mut done)?;
-            while self.free_bytes()? >= options.disk_low_bytes
-                && self.fjall.queue.lock_state().reclaim_policy.defers_reopen
-            {
-                self.report_progress(50, done - 1, usages.len())?;
-                self.fjall.queue.sleep(POLL_INTERVAL);
-            }
+            self.await_turn_to_reopen(done, usages.len())?;
             let mut writer = self.writer.lock();
             // Sync first: once the old values are gone, a power cut must not lose the entries that
             // replaced them.
@@ -133,16 +202,27 @@ impl SpaceReclaimer<'_> {
         Ok(())
     }
 
-    fn compact_whole_store(&self, table_bytes: u64) -> SpaceResult<()> {
-        let keyspace = self.keyspace()?;
-        keyspace.rotate_memtable()?;
-        let began = Instant::now();
-        while keyspace.sealed_memtable_count() > 0 && began.elapsed() < MEMTABLE_FLUSH_TIMEOUT {
-            self.report_progress(50, 0, 1)?;
-            thread::sleep(Duration::from_millis(10));
-        }
-        keyspace.tree.major_compact(table_bytes, self.oldest_visible_sequence()?)?;
+    fn compact_whole_store(&self) -> SpaceResult<()> {
+        self.flush_memtables()?;
+        let oldest = self.oldest_visible_sequence()?;
+        self.keyspace()?.tree.major_compact(self.fjall.options.table_bytes, oldest)?;
         self.delete_obsolete_files()
+    }
+
+    /// Returns once all commits so far are in SSTables.
+    fn flush_memtables(&self) -> SpaceResult<()> {
+        if !self.fjall.has_disk_space(0) {
+            return Err("the disk has no space for a compaction".into());
+        }
+        let keyspace = self.keyspace()?;
+        let newest = keyspace.tree.get_highest_memtable_seqno();
+        keyspace.rotate_memtable()?;
+        while keyspace.tree.get_highest_persisted_seqno() < newest {
+            self.fjall.check_background_error()?;
+            self.report_progress(50, 0, 1)?;
+            thread::sleep(Duration::from_millis(2));
+        }
+        Ok(())
     }
 
     /// Copies the SSTables in `usages[*done..]` without their overwritten or deleted values. Stops when

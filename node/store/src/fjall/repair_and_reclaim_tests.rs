@@ -21,7 +21,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::{
     CommitWorker, DiskEngine, Durability, Engine as _, ScanBounds, SyncMode,
-    conformance::support::{LsmLevel, SstableBlockKind, wait_until},
+    conformance::support::{LsmLevel, SstableBlockKind, any_file_contains, compact, wait_until},
     free_bytes,
 };
 
@@ -233,6 +233,46 @@ fn full_and_per_table_compaction_keep_exactly_live_values() {
             engine = reopened(&dir, engine);
         }
     }
+}
+
+#[test]
+fn erasure_follows_value_that_another_compaction_has_moved() {
+    let options = DiskOptions { whole_compaction_bytes_max: 0, disk_low_bytes: 0, ..options() };
+    let dir = tempfile::tempdir().unwrap();
+    let (mut engine, _) = DiskEngine::open(dir.path(), options).unwrap();
+    write_sstable(&mut engine, &versioned_puts(0..9, 1));
+    engine.commit(&[delete(4)], SyncMode::Now).unwrap();
+    engine.reader.allow_reopen_for_reclaim(false);
+    engine.reader.request_compaction(1);
+    let drafts = engine.writer.lock().directory.repair_staging_path();
+    wait_until("the copy is written", || any_file_contains(&drafts, &value(8, 1)[..32]));
+    // With this threshold, the compaction keeps all versions.
+    let merge = |keyspace: &Keyspace| keyspace.tree.major_compact(1 << 30, 0).unwrap();
+    downcast_to_fjall_adapter(&engine).read_with_keyspace(merge).unwrap();
+    engine.reader.allow_reopen_for_reclaim(true);
+    wait_until("the compaction ends", || {
+        engine.reader.compaction_progress().completed_request == 1
+    });
+    assert_eq!(engine.reader.compaction_progress().failure, None);
+    assert!(!any_file_contains(dir.path(), &value(4, 1)[..32]));
+    assert!(get(&engine, 5) == Ok(Some(value(5, 1))));
+}
+
+#[test]
+fn store_without_journal_keeps_its_values_and_prefers_newer_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
+    for version in 1..=30 {
+        engine.commit(&versioned_puts(0..1, version), SyncMode::Later).unwrap();
+    }
+    assert_eq!(compact(&engine), None);
+    drop(engine);
+    fs::remove_file(dir.path().join("engine/0.jnl")).unwrap();
+    let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
+    assert!(get(&engine, 0) == Ok(Some(value(0, 30))));
+    engine.commit(&versioned_puts(0..1, 31), SyncMode::Now).unwrap();
+    assert_eq!(compact(&engine), None);
+    assert!(get(&engine, 0) == Ok(Some(value(0, 31))));
 }
 
 #[test]

@@ -266,7 +266,7 @@ fn salvage_reads_intact_records_without_changing_directory(engine: &str) {
     };
     let all = KEYS + 1;
     // Each case lists the faults, the minimum number of intact records, and whether a file is reported as
-    // unreadable. Some also delete the log: fjall's retains flushed records, and would hide a lost SSTable.
+    // unreadable.
     for (faults, fewest, is_reported) in [
         (&[(current, Empty)][..], all, false),
         (&[(current, Missing)], all, false),
