@@ -290,6 +290,12 @@ impl Node {
         self.components.directory.bootstrap_without(&self.shared.cluster, node);
     }
 
+    /// True while the cluster cannot form, because an initial member has not responded to this node.
+    #[must_use]
+    pub fn awaits_initial_members(&self) -> bool {
+        self.components.directory.awaits_initial_members(&self.shared.cluster)
+    }
+
     /// Sets this node's own address and the known nodes outside the ring. Call it at startup.
     pub fn init_known_members(&mut self, known: &MembersKnownAtStartup) {
         let SharedState { cluster, out, .. } = &mut self.shared;
@@ -357,7 +363,8 @@ impl Node {
 
     fn check_ready_for_joiners(&self) -> Result<(), ErrorBody> {
         let view = self.state_view();
-        if !view.is_ready() || view.awaits_join_approval(self.shared.cluster.me) {
+        let me = self.shared.cluster.me;
+        if !view.is_ready() || view.awaits_join_approval(me) || view.is_retired(me) {
             let message = "this node is not ready yet; try again, or try another node";
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }

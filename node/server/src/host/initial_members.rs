@@ -69,6 +69,11 @@ impl Host {
         has_formed(&self.cluster_config())
     }
 
+    /// True while an initial member has not agreed to form a cluster.
+    pub(crate) fn awaits_initial_members(&self) -> bool {
+        self.lock_state().node.awaits_initial_members()
+    }
+
     /// Stops this node and returns true if `response` shows that its initial members are wrong. No response
     /// can stop a node whose own cluster has formed.
     pub(crate) fn stop_if_initial_members_differ(&self, response: &JoinResponse) -> bool {

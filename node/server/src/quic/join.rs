@@ -60,6 +60,8 @@ const REMOVAL_CONFIRM_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause before the first requests of a node whose cluster has not formed. It is much shorter than the
 /// time that a cluster takes to form with `--bootstrap-without`, so a wrong list is noticed first.
 const INITIAL_MEMBERS_CHECK_PAUSE: Duration = Duration::from_millis(400);
+/// The additional pause once all initial members have agreed to form a cluster.
+const AGREED_MEMBERS_CHECK_PAUSE: Duration = Duration::from_secs(10);
 const INITIAL_MEMBERS_PAUSE_FACTOR_MAX: u32 = 5;
 const INITIAL_MEMBERS_CHECKS_AT_ONCE: usize = 8;
 
@@ -377,6 +379,10 @@ impl Joiner {
         let (this, host) = (&self, &host);
         let ask = |(at, pause): (usize, Duration)| async move {
             sleep(pause).await;
+            if !host.awaits_initial_members() {
+                // No member has a cluster yet. On busy machines, more handshakes would starve the vote on it.
+                sleep(AGREED_MEMBERS_CHECK_PAUSE).await;
+            }
             if host.has_cluster_formed() {
                 return true;
             }
