@@ -232,6 +232,21 @@ fn partial_backups_neither_replace_others_nor_advance_the_kept_period() {
 }
 
 #[test]
+fn restore_chooses_partial_backup_only_without_complete_one() {
+    let dev = cluster_with_key();
+    let complete = back_up(&dev, FULL);
+    dev.ok(&words("put default later v"));
+    edit_manifest(back_up(&dev, FULL).join("backup.json"), |manifest| {
+        manifest["buckets"][0]["unreadable"] = json!(["eA=="]);
+    });
+    let restore = words("restore root --dry-run");
+    assert_eq!(dev.ok(&restore).json["keys"], 1);
+    fs::remove_dir_all(complete).unwrap();
+    let partial = dev.run(&restore);
+    assert_eq!((partial.exit, &partial.json["keys"]), (1, &json!(2)));
+}
+
+#[test]
 fn prune_keeps_what_the_operator_has_named_and_its_bases() {
     let dev = cluster_with_key();
     let [base, on_base] = [FULL, ""].map(|options| back_up(&dev, options));

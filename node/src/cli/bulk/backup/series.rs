@@ -43,7 +43,7 @@ pub(super) enum BackupState {
 /// Which backup of a series a command uses.
 #[derive(Clone, Copy)]
 pub(super) enum BackupChoice {
-    /// The newest complete backup that ended before this time, if one is given.
+    /// The newest complete backup that ended before this time, if one is given; otherwise a partial one.
     NewestComplete { before_ms: Option<u64> },
     /// The newest finished backup, even if it is broken.
     NewestFinished,
@@ -318,14 +318,21 @@ pub(super) fn select_backup(
     let series = BackupSeries::read(&target)?;
     series.warn_of_unusable_manifests();
     let limit_ms = before_ms.unwrap_or(u64::MAX);
+    let has_ended_in_time = |backup: &BackupInSeries| {
+        let ended = backup.manifest.ended.as_deref().unwrap_or_default();
+        parse_time(ended).is_ok_and(|ended_ms| ended_ms < limit_ms)
+    };
+    let mut whole =
+        series.backups.iter().filter(|backup| backup.is_complete() && !backup.is_partial());
+    let skips_partial = !accepts_broken && whole.any(has_ended_in_time);
     for (position, backup) in series.backups.iter().enumerate().rev() {
         let name = backup.folder.name();
         let ended = backup.manifest.ended.as_deref().unwrap_or_default();
         let is_usable =
             backup.is_complete() || (accepts_broken && backup.state == BackupState::Broken);
-        if !is_usable {
+        if !is_usable || skips_partial && backup.is_partial() {
             print_to_stderr(&format!("warning: skipping {name}, which is {}", backup.state_name()));
-        } else if parse_time(ended).is_ok_and(|ended_ms| ended_ms < limit_ms) {
+        } else if has_ended_in_time(backup) {
             let newer = backup.sort_timestamp_ms()..limit_ms;
             let mut corrupt = series.corrupt.iter();
             let mut lost = series.lost_manifest_times_ms.iter();
