@@ -20,7 +20,7 @@ pub(crate) fn start_status_poll(cx: &mut Cx<'_>, origin: Origin) {
     // The status also lists the former members that are still running.
     let pending = cx.cluster.pending_members.keys().copied();
     let former = recently_departed(cx.cluster).map(|member| member.id);
-    let former = former.chain(pending.filter(|node| cx.cluster.has_departed(*node)));
+    let former = former.chain(pending.filter(|node| cx.cluster.is_out_of_service(*node)));
     members.extend(
         former.filter(|node| !cx.cluster.is_unadmitted(*node) && cx.cluster.can_reach(*node)),
     );
@@ -200,10 +200,12 @@ pub(crate) fn members(cluster: &Cluster) -> Vec<Member> {
     all.values().copied().map(|member| cluster.member_with_current_address(member)).collect()
 }
 
-/// Returns the members from which a report expects a response: all but the unadmitted and the departed.
+/// Returns the members from which a report expects a response: all but the unadmitted and the former ones.
 pub(crate) fn nodes_to_poll(cluster: &Cluster) -> Vec<NodeId> {
     let members = members(cluster).into_iter().map(|member| member.id);
-    members.filter(|node| !cluster.is_unadmitted(*node) && !cluster.has_departed(*node)).collect()
+    members
+        .filter(|node| !cluster.is_unadmitted(*node) && !cluster.is_out_of_service(*node))
+        .collect()
 }
 
 /// True if the node has left the ring in an orderly way.

@@ -27,7 +27,7 @@ pub(crate) fn on_request(
         AccessRequest::List => {
             let until = deadline.min(cx.now.mono + cx.limits.status_wait);
             let nodes =
-                serving_nodes(cx).into_iter().filter(|node| !cx.cluster.has_departed(*node));
+                serving_nodes(cx).into_iter().filter(|node| !cx.cluster.is_out_of_service(*node));
             poll_nodes(cx, origin, nodes, &ListCredentials, until, access_list_response);
             Ok(None)
         }

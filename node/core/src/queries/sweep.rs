@@ -178,13 +178,13 @@ pub(super) fn needs_sweep(coverage: Coverage, bucket: &Bucket) -> bool {
 }
 
 /// Returns all nodes of the bucket's sites, since any may have been a fallback in an earlier ring. That
-/// includes the former members that are still handing off their data.
+/// includes the former members that have not handed off all their data.
 fn possible_hint_holders(cluster: &Cluster, bucket: &Bucket) -> BTreeSet<NodeId> {
     let rings = [&cluster.ring].into_iter().chain(&cluster.second_ring);
     let members = rings.flat_map(|ring| ring.members()).map(|member| member.id);
     let former = cluster.pending_members.keys().copied();
     let former =
-        former.filter(|node| cluster.is_former_member(*node) && !cluster.has_departed(*node));
+        former.filter(|node| cluster.is_former_member(*node) && !cluster.is_empty_nonmember(*node));
     let may_hold = |node: &NodeId| {
         !cluster.config.dead.contains(node)
             && cluster.has_replicas_in_site(bucket.id, cluster.site_of(*node))

@@ -38,6 +38,11 @@ impl Cluster {
         self.is_empty_nonmember(peer) && self.retires_once_empty(peer)
     }
 
+    /// True if `peer` has departed, or is retired although it has asked to join again.
+    pub fn is_out_of_service(&self, peer: NodeId) -> bool {
+        self.has_departed(peer) || peer != self.me && self.is_retired(peer)
+    }
+
     /// True if `node` is admitted, but no shard of its machine is in the ring or staged to join it.
     pub fn retires_once_empty(&self, node: NodeId) -> bool {
         let config = &self.config;

@@ -44,7 +44,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a lasting condition is logged again.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_hours(24);
 const HINT_SPACE_WARNING_PERCENT: usize = 80;
-/// The data of a node with which `benches/bulk.py` tests fjall. Its pauses grow quadratically with the size.
+/// The most data that the manual offers for a node with fjall. Its pauses grow quadratically with the size.
 const FJALL_TESTED_GIGABYTES: u64 = 5;
 
 /// The task that keeps the node's conditions up to date.
@@ -216,11 +216,11 @@ impl HealthMonitor {
     }
 }
 
-/// Warns when the shards of node `name` together store more than their engine is tested with.
+/// Warns when the shards of node `name` together store more than their engine is meant for.
 fn engine_size_warning(name: &str, engine: EngineKind, bytes: u64) -> Option<NodeCondition> {
     (engine == EngineKind::Fjall && bytes > FJALL_TESTED_GIGABYTES * 1_000_000_000).then(|| {
         let message = format!(
-            "{name} stores {} with the fjall engine, which is tested only up to \
+            "{name} stores {} with the fjall engine, which is meant for at most \
              {FJALL_TESTED_GIGABYTES} GB: add nodes, or rebuild {name} with engine = \"rocksdb\"",
             format_size(bytes)
         );

@@ -11,6 +11,7 @@ use quorate_client::{
     Client,
     tls::{Identity, Role},
 };
+use quorate_ring::ClusterVersion;
 use quorate_server::{
     access::{bearer_token, user::certificate_id},
     view::text_formats::rfc3339,
@@ -221,12 +222,25 @@ impl AccessCommand {
             Self::List => print_access_rules(&client.admin().access().await?, out),
             Self::Grant { name, read, write } => {
                 let grant = Grant { read: read.clone(), write: write.clone() };
+                let is_upgrading =
+                    client.admin().status().await?.cluster_version < ClusterVersion::V5;
+                if is_upgrading && grant == Grant::default() {
+                    return Err(Failure::usage(format!(
+                        "nodes of 0.6.0 would then let {name} reach every bucket; nothing was changed. Run \
+                         `quorate cluster finalize` first, or use `quorate access revoke {name}`"
+                    )));
+                }
                 let change = AccessChange::Grant { user: name.clone(), grant };
                 let reply = client.admin().change_access(change).await?;
                 let json = json!({ "user": name, "read": read, "write": write });
                 let (read, write) = (comma_list(read), comma_list(write));
-                let done = format!("granted to {name}: write {write}; read {read}");
-                print_change(json, vec![done], &reply.unconfirmed, out)
+                let mut lines = vec![format!("granted to {name}: write {write}; read {read}")];
+                if is_upgrading {
+                    lines.push(
+                        "nodes that still run 0.6.0 confine only scoped credentials".to_owned(),
+                    );
+                }
+                print_change(json, lines, &reply.unconfirmed, out)
             }
             Self::Revoke { subject, yes } => Box::pin(revoke(client, subject, *yes, out)).await,
             Self::Reinstate { subject, not_leaked } => {

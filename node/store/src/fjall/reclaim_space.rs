@@ -34,6 +34,8 @@ const WAIT_FOR_READERS_MS: u32 = 5_000;
 const BYTES_PER_SAMPLED_ENTRY: u64 = 8 << 10;
 /// How often an erasure follows dead values that fjall's own compactions have moved to other SSTables.
 const ERASE_ROUNDS_MAX: usize = 8;
+/// To make room for a flush, SSTables are rewritten first if more than a tenth of them is dead.
+const FULL_DISK_GARBAGE_DIVISOR: u64 = 10;
 
 type SpaceResult<T> = Result<T, Box<dyn Error>>;
 
@@ -101,6 +103,9 @@ impl SpaceReclaimer<'_> {
         if self.can_compact_whole_store(&usages)? {
             self.compact_whole_store()?;
         } else {
+            if !self.fjall.has_disk_space(0) {
+                self.reclaim(usages, FULL_DISK_GARBAGE_DIVISOR)?;
+            }
             self.flush_memtables()?;
             self.rewrite_all_sstables_with_dead_values()?;
         }
