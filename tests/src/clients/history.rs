@@ -255,6 +255,13 @@ impl History {
         &self.ops[index.index()]
     }
 
+    /// Returns whether an operation is a delete whose client has seen only deletes.
+    pub(crate) fn deletes_no_known_value(&self, index: OpIndex) -> bool {
+        let op = self.op(index);
+        op.delete
+            && op.seen.as_ref().is_some_and(|seen| seen.ops.iter().all(|it| self.op(*it).delete))
+    }
+
     /// Returns whether a write with the causal context `seen` replaces every version of the operation
     /// `other`. Retries may have given `other` several versions.
     ///

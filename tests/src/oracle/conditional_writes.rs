@@ -133,11 +133,9 @@ pub fn check_rejection(
     }
     let key = op.key;
     let condition = op.condition;
-    let knows_only_deletes =
-        op.seen.as_ref().is_some_and(|seen| seen.ops.iter().all(|it| history.op(*it).delete));
     let wrong = match condition {
         // A delete must not report success if its client knows of no value that it could remove.
-        Condition::None | Condition::IfExists if op.delete && knows_only_deletes => false,
+        Condition::None | Condition::IfExists if history.deletes_no_known_value(index) => false,
         Condition::None | Condition::IfFieldsMatch => true,
         Condition::IfExists => {
             let n = read_oracle.n();

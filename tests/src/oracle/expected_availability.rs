@@ -552,8 +552,9 @@ impl World {
             || self.health.quotes_rejection(attempt.serial, error)
     }
 
-    /// Records a coordinator's justified rejection of a write for a future date or too many siblings. It is
-    /// validated at send time, because the siblings may be replaced before it reaches `forwarder`.
+    /// Records a coordinator's justified rejection of a write for a future date, too many siblings, or a
+    /// delete that removes nothing. It is validated at send time, because the siblings may be replaced before
+    /// it reaches `forwarder`.
     pub(crate) fn record_rejection(&mut self, forwarder: usize, message: &Message) {
         let Message::Forwarded { response, .. } = message else {
             return;
@@ -567,6 +568,8 @@ impl World {
                     attempt.call,
                     Call::Write(index) if self.has_many_siblings(self.history.op(index).key)
                 )
+            } else if error.code == ErrorCode::Conflict {
+                matches!(attempt.call, Call::Write(index) if self.history.deletes_no_known_value(index))
             } else {
                 error.limit == Some(Limit::FutureDate)
                     && self.check_op_id_date(&attempt.request, response).is_ok()
