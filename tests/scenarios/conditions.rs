@@ -1,5 +1,7 @@
 //! Conditions are exact on a healthy cluster, and a write replaces only what its client has seen.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use quorate_model::storage::Table;
 use quorate_sim::{Options, test_cluster::TestCluster, world::clock::unix_ms};
@@ -310,7 +312,9 @@ fn racing_updates_have_one_winner() {
 #[test]
 fn update_succeeds_on_both_sides_as_soon_as_any_owner_is_cut_off() {
     for position in 0..3 {
-        let mut key = Key::new(Mode::Siblings);
+        let mut options = Options::fault_free(1);
+        options.workload.timeout = Duration::from_millis(TIMEOUT_MS.into());
+        let mut key = Key::with(Mode::Siblings, options);
         key.write("0", Condition::None, None).unwrap();
         key.cluster.wait(100);
         let (read, alone) = (key.get().context, key.owners()[position]);

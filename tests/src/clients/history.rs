@@ -11,7 +11,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_model::versions::{CONTEXT_OP_IDS_MAX, Dot, HlcTimestamp, RETAINED_OP_IDS_MIN};
+use quorate_model::versions::{
+    CONTEXT_OP_IDS_MAX, Dot, HlcTimestamp, RETAINED_OP_IDS_MIN, VersionVector,
+};
 use quorate_wire::{Condition, TermKind};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -253,6 +255,18 @@ impl History {
     #[must_use]
     pub fn op(&self, index: OpIndex) -> &Op {
         &self.ops[index.index()]
+    }
+
+    /// Returns whether a record with this version vector has a write, or one that replaced it. The context
+    /// that a write returns may name it only by its id, so that a retry finds it replaced without its dot.
+    pub(crate) fn is_covered_by(&self, index: OpIndex, vector: &VersionVector) -> bool {
+        let op = self.op(index);
+        let has_seen = |other: &OpIndex| {
+            self.op(*other).seen.as_ref().is_some_and(|seen| seen.ops.contains(&index))
+        };
+        let mut applied = self.dots[index_of(op.key)].iter();
+        op.dots.iter().any(|&dot| vector.covers(dot))
+            || op.attempts > 1 && applied.any(|(dot, other)| vector.covers(*dot) && has_seen(other))
     }
 
     /// Returns whether an operation is a delete whose client has seen only deletes.

@@ -372,7 +372,10 @@ impl World {
             if !is_unavailable(error) || error.limit == Some(Limit::RememberedOperations) {
                 return;
             }
-            let is_rejected = self.health.quotes_rejection(waiting.attempt.serial, error);
+            let removes_nothing = error.message.contains("the context of this delete covers none")
+                && matches!(waiting.attempt.call, Call::Write(op) if self.history.deletes_no_known_value(op));
+            let is_rejected =
+                removes_nothing || self.health.quotes_rejection(waiting.attempt.serial, error);
             if exempt_if(
                 is_rejected,
                 GUARANTEE,
@@ -552,9 +555,8 @@ impl World {
             || self.health.quotes_rejection(attempt.serial, error)
     }
 
-    /// Records a coordinator's justified rejection of a write for a future date, too many siblings, or a
-    /// delete that removes nothing. It is validated at send time, because the siblings may be replaced before
-    /// it reaches `forwarder`.
+    /// Records a coordinator's justified rejection of a write for a future date or too many siblings. It is
+    /// validated at send time, because the siblings may be replaced before it reaches `forwarder`.
     pub(crate) fn record_rejection(&mut self, forwarder: usize, message: &Message) {
         let Message::Forwarded { response, .. } = message else {
             return;
@@ -568,8 +570,6 @@ impl World {
                     attempt.call,
                     Call::Write(index) if self.has_many_siblings(self.history.op(index).key)
                 )
-            } else if error.code == ErrorCode::Conflict {
-                matches!(attempt.call, Call::Write(index) if self.history.deletes_no_known_value(index))
             } else {
                 error.limit == Some(Limit::FutureDate)
                     && self.check_op_id_date(&attempt.request, response).is_ok()

@@ -43,6 +43,15 @@ fn preserves(received: &WriteRequest, sent: &WriteRequest) -> bool {
     if received.condition == Condition::None && received.basis.is_some() {
         allowed.condition = sent.condition;
     }
+    if received.condition == Condition::IfUnchanged {
+        let is_missing = received.context.is_none();
+        let strict = if is_missing { Condition::IfAbsent } else { Condition::IfMatch };
+        if sent.condition == strict {
+            allowed.condition = strict;
+        } else {
+            allowed.blind = is_missing;
+        }
+    }
     if sent.sites == Some(Sites::All) {
         allowed.sites = sent.sites;
     }
@@ -98,6 +107,7 @@ impl World {
         let attempts = forwards.unrejected.entry(operation_of(*id)).or_default();
         let is_repeated = !attempts.is_empty();
         attempts.insert(*id);
+        self.history.retries.forwarded.extend(self.history.find(&write.op_id));
         // The writes that a node starts by itself, such as a strong read's Paxos round, have no request.
         let received = self.open_writes(node, &write.op_id);
         let problem = if is_repeated && !(write.retry && write.resent) {

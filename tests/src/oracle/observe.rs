@@ -643,8 +643,7 @@ impl World {
             return false;
         };
         let vector = record.version_set.version_vector();
-        let mut dots = self.history.op(index).dots.iter();
-        let covered = dots.any(|&dot| vector.covers(dot)) || self.was_purged(index);
+        let covered = self.history.is_covered_by(index, vector) || self.was_purged(index);
         // If a node deleted a key and received it again, the record's version vector may legitimately be
         // smaller than before.
         for deleted in self.processes[node].disk.take_deleted_keys() {

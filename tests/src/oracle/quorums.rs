@@ -112,8 +112,11 @@ impl RequestedQuorum {
             primaries: write.pw,
             is_sloppy: write.sloppy.unwrap_or(defaults.is_sloppy),
             needs_all_sites: write.sites == Some(Sites::All),
-            // An edit is as available as any put of a document.
-            has_condition: !matches!(write.condition, Condition::None | Condition::IfFieldsMatch),
+            // An edit or an update is as available as any put.
+            has_condition: !matches!(
+                write.condition,
+                Condition::None | Condition::IfFieldsMatch | Condition::IfUnchanged
+            ),
             op_id: Some(write.op_id.clone()),
             ..defaults
         })

@@ -29,6 +29,8 @@ pub struct MarkedRetries {
     /// For each key: the writes that have reached some node as retries.
     by_key: BTreeMap<u32, BTreeSet<OpIndex>>,
     applied_by: BTreeSet<(OpIndex, Actor)>,
+    /// The writes that a node has forwarded. It may retry them unseen, by coordinating them itself.
+    pub(super) forwarded: BTreeSet<OpIndex>,
     /// For a replaced write: whether every coordinator that replaced it had applied its retry before.
     is_replaced_knowingly: BTreeMap<OpIndex, bool>,
     /// The nodes that were seen to use the newest cluster version, and when that was first true of all.
@@ -58,11 +60,6 @@ impl MarkedRetries {
             let is_known = self.applied_by.contains(&(replaced, actor));
             *self.is_replaced_knowingly.entry(replaced).or_insert(true) &= is_known;
         }
-    }
-
-    /// True if the write's client, or a node that forwards it, has sent it a second time.
-    fn has_arrived_as_retry(&self, index: OpIndex, key: u32) -> bool {
-        self.by_key.get(&key).is_some_and(|retried| retried.contains(&index))
     }
 
     /// True if every record that has replaced the write must list it as a retry.
@@ -158,9 +155,9 @@ impl World {
             let began_ms = time_ms(op.map_or(self.now, |op| op.started));
             let recent_ms = time_ms(self.now) - window / 1_000_000..began_ms + AHEAD_MAX_MS;
             // Without a date, a second copy would get a later timestamp than the first.
-            let is_resent = self.history.find(&write.op_id).is_some_and(|index| {
-                self.history.retries.has_arrived_as_retry(index, self.history.op(index).key)
-            });
+            let forwarded = &self.history.retries.forwarded;
+            let is_resent = write.resent
+                || self.history.find(&write.op_id).is_some_and(|op| forwarded.contains(&op));
             let needs_date = is_resent && error.message.starts_with("too few replicas");
             // A node cannot tell a slow client clock from a retry that has outlasted its key's tombstone.
             let is_past_window = in_id_ms != 0 && in_id_ms + OP_ID_RETENTION_MS < time_ms(self.now);

@@ -205,8 +205,7 @@ impl World {
         self.hints_of(node, op.key).any(|bytes| {
             let record = format::decode(key, &bytes).ok();
             record.is_some_and(|record| {
-                let vector = record.version_set.version_vector();
-                op.dots.iter().any(|&dot| vector.covers(dot))
+                self.history.is_covered_by(index, record.version_set.version_vector())
             })
         })
     }
