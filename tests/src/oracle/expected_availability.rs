@@ -372,7 +372,10 @@ impl World {
             if !is_unavailable(error) || error.limit == Some(Limit::RememberedOperations) {
                 return;
             }
-            let is_rejected = self.health.quotes_rejection(waiting.attempt.serial, error);
+            let removes_nothing = error.message.contains("the context of this delete covers none")
+                && matches!(waiting.attempt.call, Call::Write(op) if self.history.deletes_no_known_value(op));
+            let is_rejected =
+                removes_nothing || self.health.quotes_rejection(waiting.attempt.serial, error);
             if exempt_if(
                 is_rejected,
                 GUARANTEE,
