@@ -45,7 +45,14 @@ fn backup_is_complete_without_one_node_and_partial_without_two() {
     let verified = dev.run(&words("backup verify root"));
     assert_eq!((verified.exit, &verified.json["keys"]), (1, &11.into()));
     dev.ok(&words("dev heal"));
-    assert_eq!(dev.run(&words("restore root --bucket carts --as early")).exit, 1);
+    assert_eq!(
+        dev.run(&words(&format!(
+            "restore root/{} --bucket carts --as early",
+            list["backups"][1]["name"].as_str().unwrap()
+        )))
+        .exit,
+        1
+    );
     assert_eq!(json_lines(&dev, "export early").len(), 10);
 
     dev.retry(&words("delete carts a0"));
