@@ -31,8 +31,8 @@ fn fresh_dev_cluster_replaces_only_its_own_files() {
         fs::write(path, "mine").unwrap();
     }
     dev.fails(2, "invalid_argument", &words("dev add"));
-    for refused in ["--nodes 2", "--nodes 101"] {
-        dev.fails(2, "invalid_argument", &words(&format!("dev --fresh --detach {refused}")));
+    for rejected in ["--nodes 2", "--nodes 101"] {
+        dev.fails(2, "invalid_argument", &words(&format!("dev --fresh --detach {rejected}")));
     }
     assert_eq!(dev.ok(&words("get default k")).values(), ["former-value"]);
 

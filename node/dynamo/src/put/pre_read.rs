@@ -1,7 +1,7 @@
 //! Decides whether a write reads its key from a quorum before it creates a version.
 //!
-//! The read is required if the write's effect depends on the current value, as with a precondition. If it fails
-//! for an update, the write starts again without the precondition, and concurrent values are kept.
+//! The read is required if the write's effect depends on the current value, as with a precondition. If it
+//! fails for an update, the write starts again without the precondition, and concurrent values are kept.
 //!
 //! A retry reads to find out whether another coordinator has already applied it. If that read fails, the
 //! retry proceeds anyway, so that retries are as available as new writes. Unless one of the records that did

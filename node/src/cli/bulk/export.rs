@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 
 use super::{
     progress_counters::ProgressCounters,
-    record::{BucketScan, BulkRecord, DEFAULT_PATIENCE, ScanCoverage, check_bucket_not_dropped},
+    record::{BucketScan, BulkRecord, UNREACHABLE_TIMEOUT, ScanCoverage, check_bucket_not_dropped},
 };
 use crate::cli::{
     failure::Failure,
@@ -81,8 +81,8 @@ impl ExportArgs {
                 "tsv has no column for sort keys; export this bucket as jsonl",
             ));
         }
-        let patience = retry_for.unwrap_or(DEFAULT_PATIENCE);
-        let coverage = ScanCoverage::plan(client, &bucket, patience).await?;
+        let timeout = retry_for.unwrap_or(UNREACHABLE_TIMEOUT);
+        let coverage = ScanCoverage::plan(client, &bucket, timeout).await?;
         let mut gap = None;
         let mut pages = BucketScan::new(
             client,

@@ -28,7 +28,7 @@ use crate::cli::{
         progress::ProgressDisplayTask,
         progress_counters::ProgressCounters,
         record::{
-            BucketScan, ClusterTimeAtStart, DEFAULT_PATIENCE, ScanCoverage, ValuePage, bucket_id,
+            BucketScan, ClusterTimeAtStart, UNREACHABLE_TIMEOUT, ScanCoverage, ValuePage, bucket_id,
             check_bucket_not_dropped,
         },
     },
@@ -183,7 +183,7 @@ impl BucketBackupTask {
         let retry_for = self.retry_for;
         // Nodes that have not returned for one bucket are not awaited again for the next.
         let has_gap = manifest.buckets.iter().any(|part| part.gap.is_some());
-        let patience = if has_gap { Duration::ZERO } else { retry_for.unwrap_or(DEFAULT_PATIENCE) };
+        let timeout = if has_gap { Duration::ZERO } else { retry_for.unwrap_or(UNREACHABLE_TIMEOUT) };
         let bucket = match manifest.bucket(&name) {
             Some(part) => part.settings.clone(),
             None => match client.admin().bucket(&name).await {
@@ -191,7 +191,7 @@ impl BucketBackupTask {
                 Err(error) => return Ok(Err(error.into())),
             },
         };
-        let coverage = ScanCoverage::plan(client, &bucket, patience).await?;
+        let coverage = ScanCoverage::plan(client, &bucket, timeout).await?;
         let mut changed = None;
         if manifest.bucket(&name).is_none() {
             if coverage.is_feed_enough

@@ -8,7 +8,7 @@
 //! the end, because a later line of the same file has usually replaced it.
 //!
 //! Without `--replace`, a line replaces a different value only after an earlier line has written or matched
-//! its key. Other lines are refused, but fail only at the end: in a repeated import, a later line matches.
+//! its key. Other lines are rejected, but fail only at the end: in a repeated import, a later line matches.
 //!
 //! In a bucket with a time to live, each import uses new operation ids: a write that the node
 //! recognises as a repeat would not renew the value.
@@ -66,12 +66,12 @@ enum LineWriteOutcome {
     /// All values of the line have expired, so nothing was written.
     Expired,
     /// The key has a different value, which it keeps.
-    Refused,
+    Rejected,
 }
 
-/// The refused lines of a key that no line has written or matched yet.
+/// The rejected lines of a key that no line has written or matched yet.
 #[derive(Default)]
-struct RefusedLines {
+struct RejectedLines {
     count: u64,
     last_number: u64,
 }
@@ -164,7 +164,7 @@ impl ImportWorker {
         mut jobs: mpsc::Receiver<QueuedLine>,
     ) -> Result<(), Failure> {
         let mut postponed: BTreeMap<Name, (ImportLine, _)> = BTreeMap::new();
-        let mut unmatched: HashMap<u64, RefusedLines> = HashMap::new();
+        let mut unmatched: HashMap<u64, RejectedLines> = HashMap::new();
         while let Some(QueuedLine { line, repeats_key, retry_id, _permit }) = jobs.recv().await {
             if let Some((superseded, _)) = postponed.remove(&line.key) {
                 self.count_line_result(&superseded, Ok(()))?;
@@ -190,7 +190,7 @@ impl ImportWorker {
                 }
                 other => other,
             };
-            let is_refused = matches!(written, Ok(LineWriteOutcome::Refused));
+            let is_rejected = matches!(written, Ok(LineWriteOutcome::Rejected));
             if matches!(written, Ok(LineWriteOutcome::Written)) {
                 if repeats_key {
                     self.tally.add_replaced();
@@ -199,21 +199,21 @@ impl ImportWorker {
                     self.tally.add_done(earlier.count);
                 }
             } else if different == DifferentValue::Keep
-                && let Some(refused) = self.track_unmatched_key(&mut unmatched, hash)
-                && is_refused
+                && let Some(rejected) = self.track_unmatched_key(&mut unmatched, hash)
+                && is_rejected
             {
-                *refused = RefusedLines { count: refused.count + 1, last_number: line.number };
+                *rejected = RejectedLines { count: rejected.count + 1, last_number: line.number };
                 continue;
             }
-            let result = if is_refused { Err(refusal()) } else { written.map(drop) };
+            let result = if is_rejected { Err(rejection()) } else { written.map(drop) };
             self.count_line_result(&line, result)?;
         }
         while let Some((_, (line, _))) = postponed.pop_first() {
             let result = self.replace_all_versions(&line, DifferentValue::Replace).await;
             self.count_line_result(&line, result.map(drop))?;
         }
-        for refused in unmatched.into_values().filter(|refused| refused.count > 0) {
-            self.tally.add_failures(refused.count, refused.last_number, &refusal());
+        for rejected in unmatched.into_values().filter(|rejected| rejected.count > 0) {
+            self.tally.add_failures(rejected.count, rejected.last_number, &rejection());
         }
         Ok(())
     }
@@ -226,13 +226,13 @@ impl ImportWorker {
     /// Remembers that a key was not matched. Returns `None` if later lines need not know, or cannot.
     fn track_unmatched_key<'a>(
         &self,
-        unmatched: &'a mut HashMap<u64, RefusedLines>,
+        unmatched: &'a mut HashMap<u64, RejectedLines>,
         hash: u64,
-    ) -> Option<&'a mut RefusedLines> {
+    ) -> Option<&'a mut RejectedLines> {
         if self.source != ImportInputKind::Snapshot && self.tracks_unmatched_keys() {
             unmatched.entry(hash).or_insert_with(|| {
                 self.unmatched_key_count.fetch_add(1, Ordering::Relaxed);
-                RefusedLines::default()
+                RejectedLines::default()
             });
         }
         unmatched.get_mut(&hash)
@@ -300,7 +300,7 @@ impl ImportWorker {
                     self.tally.add_expired();
                     LineWriteOutcome::Expired
                 }
-                RecordWriteOutcome::KeptExisting => LineWriteOutcome::Refused,
+                RecordWriteOutcome::KeptExisting => LineWriteOutcome::Rejected,
                 RecordWriteOutcome::Added
                 | RecordWriteOutcome::Replaced
                 | RecordWriteOutcome::Identical => LineWriteOutcome::Written,
@@ -436,7 +436,7 @@ impl ImportWorker {
             let got = self.get_with_retries(line, &mut backoff).await?;
             let stored = BulkRecord::new(line.key.clone(), got.siblings).siblings;
             if different.forbids_write(self.mode, &stored, &new) {
-                return Ok(LineWriteOutcome::Refused);
+                return Ok(LineWriteOutcome::Rejected);
             }
             let is_permanent = matches!(&stored[..], [only] if only.expires_at_ms.is_none());
             if keeps && is_permanent && !self.has_ttl {
@@ -502,7 +502,7 @@ impl ImportWorker {
     }
 }
 
-fn refusal() -> Failure {
+fn rejection() -> Failure {
     Failure::new(
         ErrorCode::Conflict,
         "the key already has a different value, which was kept; to overwrite it, repeat the import with \

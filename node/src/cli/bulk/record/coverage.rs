@@ -12,7 +12,7 @@ use quorate_wire::{BucketInfo, Cause, Coverage, ErrorCode, Mode, NodeStatus};
 use crate::cli::{bulk::retry::Backoff, failure::Failure};
 
 /// How long a scan waits for unreachable nodes, unless `--timeout` is given.
-pub(crate) const DEFAULT_PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, Debug)]
@@ -27,7 +27,7 @@ enum ReadMethod {
 #[derive(Debug)]
 pub(crate) struct ScanCoverage {
     method: ReadMethod,
-    patience: Duration,
+    timeout: Duration,
     failing_since: Option<Instant>,
     /// Why the scan may have missed a write.
     pub(crate) gap: Option<String>,
@@ -36,11 +36,11 @@ pub(crate) struct ScanCoverage {
 }
 
 impl ScanCoverage {
-    /// Plans the scan of a bucket. It will wait for unreachable nodes for `patience`.
+    /// Plans the scan of a bucket. It will wait for unreachable nodes for `timeout`.
     pub(crate) async fn plan(
         client: &Client,
         bucket: &BucketInfo,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Self, Failure> {
         let began = Instant::now();
         let (is_finalized, elsewhere) = loop {
@@ -48,7 +48,7 @@ impl ScanCoverage {
             let is_finalized = SWEEPS.is_enabled_at_version(status.cluster_version);
             let elsewhere = where_quorums_miss_writes(&status.nodes, bucket);
             let may_pass = elsewhere.is_some() && bucket.site_count() == 1;
-            if is_finalized || !may_pass || patience <= began.elapsed() {
+            if is_finalized || !may_pass || timeout <= began.elapsed() {
                 break (is_finalized, elsewhere);
             }
             tokio::time::sleep(STATUS_POLL_INTERVAL).await;
@@ -60,7 +60,7 @@ impl ScanCoverage {
             } else {
                 ReadMethod::Quorum((bucket.mode != Mode::Strong).then_some(r))
             },
-            patience,
+            timeout,
             failing_since: None,
             is_feed_enough: elsewhere.is_none() && bucket.n / 2 < bucket.w,
             gap: elsewhere.filter(|_| !is_finalized).map(|place| {
@@ -116,11 +116,11 @@ impl ScanCoverage {
         let reason = failure.problem.as_deref().unwrap_or(&failure.message).to_owned();
         // Nodes that are merely slow get all the time that `backoff` allows.
         let is_overdue = failure.cause == Some(Cause::ReadQuorum)
-            && self.patience <= self.failing_since.get_or_insert_with(Instant::now).elapsed();
+            && self.timeout <= self.failing_since.get_or_insert_with(Instant::now).elapsed();
         if !is_overdue && backoff.on_error(failure).await.is_ok() {
             return Ok(false);
         }
-        (self.method, self.patience) = (lower, Duration::ZERO);
+        (self.method, self.timeout) = (lower, Duration::ZERO);
         self.gap.get_or_insert(reason);
         Ok(true)
     }
