@@ -1,6 +1,7 @@
 //! Authenticates the connections on all ports of this node, and limits their number.
 
 pub mod bearer_token;
+pub(crate) mod cluster_key;
 mod connection_admission;
 mod connection_limits;
 mod connection_registry;

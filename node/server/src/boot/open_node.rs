@@ -43,11 +43,12 @@ use super::{
     open_store, split_brain_recovery,
 };
 use crate::{
+    access::cluster_key::{KeyFile, read_key_file},
     access::{ConnectionLimits, bearer_token::TokenVerifier},
     config::{
         MemberConfig, NodeConfig,
         error::ServeError,
-        files::{KeyFile, read_credentials, read_key_file, read_quic_endpoint_keys},
+        files::{read_credentials, read_quic_endpoint_keys},
     },
     host::split_brain::ProcessIdentity,
     memory::budget::{MemoryBudget, machine_or_cgroup_memory},

@@ -17,9 +17,10 @@ use toml::de::DeTable;
 
 use crate::{
     access::bearer_token::TokenVerifier,
+    access::cluster_key::read_key_file,
     config::{
         error::ServeError,
-        files::{ConfigFileError, FrontendTls, read_config, read_credentials, read_key_file},
+        files::{ConfigFileError, FrontendTls, read_config, read_credentials},
     },
     host::Host,
     quic::accept::server_config,

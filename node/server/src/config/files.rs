@@ -10,7 +10,6 @@ use std::{
     sync::Arc,
 };
 
-use data_encoding::HEXLOWER_PERMISSIVE;
 use quorate_client::{
     tls::{Credentials, Role, config_without_client_auth, has_private_permissions},
     transport::EndpointKeys,
@@ -19,9 +18,6 @@ use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use tokio_rustls::TlsAcceptor;
 
 use super::{FrontendTlsFiles, NodeConfig, ParseError, error::ServeError};
-use crate::access::bearer_token::VerifyingKey;
-
-const KEY_BYTES: usize = 32;
 
 /// Why a configuration file cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -114,30 +110,6 @@ fn read_tls_acceptor(
         .map_err(|error| ServeError::io(cert, io::Error::other(error)))?;
     let setting = other.map(|_| setting);
     Ok((Arc::new(tls).into(), FrontendCertificate { der, setting }))
-}
-
-/// The content of `cluster.key`.
-pub(crate) struct KeyFile {
-    /// The secret on the file's first line.
-    pub(crate) secret: [u8; KEY_BYTES],
-    /// The other lines: the keys that check tokens.
-    pub(crate) token_keys: Vec<VerifyingKey>,
-}
-
-/// Reads `cluster.key`, whose lines consist of words of 64 hex digits.
-pub(crate) fn read_key_file(path: &Path) -> Result<KeyFile, ServeError> {
-    let decode = |word: &str| HEXLOWER_PERMISSIVE.decode(word.as_bytes()).ok()?.try_into().ok();
-    let parse = |text: &str| {
-        let text = text.trim_start();
-        let (secret, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
-        let lines = rest.lines().filter(|line| !line.trim().is_empty());
-        let keys = lines.map(|line| {
-            let words: Vec<_> = line.split_whitespace().map(decode).collect::<Option<_>>()?;
-            VerifyingKey::from_words(&words)
-        });
-        Some(KeyFile { secret: decode(secret)?, token_keys: keys.collect::<Option<_>>()? })
-    };
-    parse_private_file(path, parse, "it does not hold 64 hex digits, followed by one key per line")
 }
 
 /// Reads a file that only its owner may access. `complaint` is the error if `parse` fails.

@@ -198,7 +198,12 @@ impl HealthMonitor {
             all.push(NodeCondition::warning(ConditionKind::CertificateMismatch, message));
         }
         let version = self.host.cluster_config().version;
-        all.extend(weak_key_condition(name, &credentials, &self.host.tokens.load(), version));
+        all.extend(weak_key_condition(
+            name,
+            &credentials,
+            self.host.tokens.load().has_weak_key(),
+            version,
+        ));
         all
     }
 

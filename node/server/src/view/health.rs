@@ -7,7 +7,6 @@ use quorate_ring::{ClusterVersion, Phase};
 use quorate_wire::{ConditionKind, NodeCondition, RingStatus, TransferRow};
 
 use super::text_formats::format_size;
-use crate::access::bearer_token::TokenVerifier;
 
 /// How many days before its expiry a certificate causes a condition.
 const EXPIRY_WARNING_DAYS: u64 = 30;
@@ -86,7 +85,7 @@ pub fn key_replacement_advice(
 pub(crate) fn weak_key_condition(
     name: &str,
     credentials: &Credentials,
-    tokens: &TokenVerifier,
+    has_weak_token_key: bool,
     version: ClusterVersion,
 ) -> Option<NodeCondition> {
     if credentials.trusted_issuers().len() > 1 {
@@ -96,7 +95,7 @@ pub(crate) fn weak_key_condition(
     let certificates =
         [("the CA".to_owned(), credentials.weak_ca_algorithm()), (name.to_owned(), own)];
     // Before that version, the cluster may have nodes that verify only Ed25519 tokens.
-    let is_token_key_weak = version >= ClusterVersion::V5 && tokens.has_weak_key();
+    let is_token_key_weak = version >= ClusterVersion::V5 && has_weak_token_key;
     let message = key_replacement_advice("CA_DIR", &certificates, is_token_key_weak)?;
     Some(NodeCondition::warning(ConditionKind::WeakKey, message))
 }

@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 
 use super::{
     progress_counters::ProgressCounters,
-    record::{BucketScan, BulkRecord, UNREACHABLE_TIMEOUT, ScanCoverage, check_bucket_not_dropped},
+    record::{BucketScan, BulkRecord, ScanCoverage, UNREACHABLE_TIMEOUT, check_bucket_not_dropped},
 };
 use crate::cli::{
     failure::Failure,

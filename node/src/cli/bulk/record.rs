@@ -7,7 +7,7 @@ mod scan;
 mod writer;
 
 pub(crate) use self::{
-    coverage::{UNREACHABLE_TIMEOUT, ScanCoverage},
+    coverage::{ScanCoverage, UNREACHABLE_TIMEOUT},
     json_line::{BulkRecord, BulkSibling, RECORD_LINE_BYTES_MAX, decode_key},
     scan::{BucketScan, ValuePage, ValueSummary, bucket_id, check_bucket_not_dropped},
     writer::{

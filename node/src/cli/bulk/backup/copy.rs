@@ -28,8 +28,8 @@ use crate::cli::{
         progress::ProgressDisplayTask,
         progress_counters::ProgressCounters,
         record::{
-            BucketScan, ClusterTimeAtStart, UNREACHABLE_TIMEOUT, ScanCoverage, ValuePage, bucket_id,
-            check_bucket_not_dropped,
+            BucketScan, ClusterTimeAtStart, ScanCoverage, UNREACHABLE_TIMEOUT, ValuePage,
+            bucket_id, check_bucket_not_dropped,
         },
     },
     failure::Failure,
@@ -183,7 +183,8 @@ impl BucketBackupTask {
         let retry_for = self.retry_for;
         // Nodes that have not returned for one bucket are not awaited again for the next.
         let has_gap = manifest.buckets.iter().any(|part| part.gap.is_some());
-        let timeout = if has_gap { Duration::ZERO } else { retry_for.unwrap_or(UNREACHABLE_TIMEOUT) };
+        let timeout =
+            if has_gap { Duration::ZERO } else { retry_for.unwrap_or(UNREACHABLE_TIMEOUT) };
         let bucket = match manifest.bucket(&name) {
             Some(part) => part.settings.clone(),
             None => match client.admin().bucket(&name).await {
