@@ -49,13 +49,14 @@ use quorate_wire::{
     Cause, ErrorBody, ErrorCode, KeyItem, KeysReply, KeysRequest, QueryItem, Response,
 };
 
-use self::swept::ListingSweep;
 use super::{
     cursor::CursorScope,
     merge_pages::{MergedPages, RowCopies, result_if_copies_agree},
     sweep::{Sweep, needs_sweep},
 };
 use crate::{queries::KEYS_PER_PAGE_MAX, strong};
+
+type ListingSweep = Sweep<ReadRange, ReadRange>;
 
 /// The maximum number of nodes contacted per round. A small cluster lists a page in one round.
 const NODES_PER_ROUND_MAX: usize = 8;

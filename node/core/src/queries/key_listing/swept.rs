@@ -15,10 +15,7 @@ use quorate_runtime::{
 };
 use quorate_wire::ErrorBody;
 
-use super::ListingOp;
-use crate::queries::sweep::Sweep;
-
-pub(super) type ListingSweep = Sweep<ReadRange, ReadRange>;
+use super::{ListingOp, ListingSweep};
 
 impl ListingOp {
     /// Begins to sweep the next partitions. One owner of each sends its values.
