@@ -22,6 +22,8 @@ use crate::{
 
 /// A best-effort read gets a quarter of the write's remaining time, but at least this much.
 const READ_TIMEOUT_MIN: Duration = Duration::from_millis(50);
+/// An update waits at least this long for replicas that may be merely busy, before it drops its condition.
+const CONDITION_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 /// How often a write checks whether the timestamp lease has reached the disk.
 const TIMESTAMP_LEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -47,7 +49,7 @@ impl WritePreparation {
                 (plan, (left / 4).max(READ_TIMEOUT_MIN).min(left), false)
             }
             PreReadRequirement::Required(plan) if coordinator.write.is_precondition_optional => {
-                (plan, left / 2, true)
+                (plan, (left / 2).max(CONDITION_TIMEOUT_MIN).min(left), true)
             }
             PreReadRequirement::Required(plan) => (plan, left, true),
         };
@@ -66,7 +68,7 @@ impl WritePreparation {
         let requester = ReadRequester::ParentOp { parent: coordinator.handle, reserved_bytes: 0 };
         match ReadOp::start(cx, handle, requester, key.clone(), rules, now + timeout) {
             Ok(read) => cx.spawn(handle, read),
-            Err(_) if is_restart => {
+            Err(_) if is_restart && !write.is_precondition_optional => {
                 let (w, owners) = (quorum.votes_needed(), quorum.owners());
                 return Err(cx.cluster.unavailable_error(key.bucket, "w", w, owners));
             }
@@ -107,7 +109,9 @@ impl WritePreparation {
                 NextWriteStep::Apply(PreReadResult(Some(found), gc_epoch))
             }
             ReadOutcome::Failed(error, _)
-                if write.is_precondition_optional && error.code == ErrorCode::Unavailable =>
+                if write.is_precondition_optional
+                    && error.code == ErrorCode::Unavailable
+                    && cx.now.mono < coordinator.deadline =>
             {
                 coordinator.write.is_precondition_optional = false;
                 coordinator.write.precondition = Precondition::None;
