@@ -3,7 +3,6 @@
 mod backup;
 mod batcher;
 mod change_feed;
-mod existing_values;
 mod export;
 mod import;
 pub(super) mod progress;

@@ -50,9 +50,9 @@ use self::{
 };
 use super::{
     batcher::CONCURRENT_KEYS_MAX,
-    existing_values::DifferentValue,
     progress::{ProgressDisplayTask, detect_full_disk_stall},
     progress_counters::ProgressCounters,
+    record::existing_values::DifferentValue,
     record::{ClusterTimeAtStart, check_bucket_not_dropped},
     restore_marker::UnfinishedRestoreMarker,
 };

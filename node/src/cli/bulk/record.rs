@@ -1,6 +1,7 @@
 //! Records (keys with all their values): their JSON lines, and reading and writing them in bulk.
 
 mod coverage;
+pub(crate) mod existing_values;
 mod json_line;
 mod parallel_listing;
 mod scan;

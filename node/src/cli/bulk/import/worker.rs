@@ -30,8 +30,8 @@ use super::{DUPLICATE_CHECK_KEYS_MAX, counter_value::extract_count, line_reader:
 use crate::cli::{
     bulk::{
         batcher::BucketBatchers,
-        existing_values::DifferentValue,
         progress_counters::ProgressCounters,
+        record::existing_values::DifferentValue,
         record::{
             BulkRecord, BulkSibling, CounterExpiry, RecordWriteOutcome, RecordWriter, WritePurpose,
         },

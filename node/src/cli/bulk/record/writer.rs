@@ -15,8 +15,8 @@ use quorate_wire::{
 use super::json_line::{BulkRecord, BulkSibling};
 use crate::cli::{
     bulk::{
-        batcher::BucketBatchers, existing_values::DifferentValue,
-        progress_counters::ProgressCounters, retry::Backoff,
+        batcher::BucketBatchers, progress_counters::ProgressCounters,
+        record::existing_values::DifferentValue, retry::Backoff,
     },
     failure::Failure,
 };

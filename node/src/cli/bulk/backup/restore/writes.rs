@@ -10,8 +10,8 @@ use crate::cli::{
     bulk::{
         backup::totals::BackupTotals,
         batcher::CONCURRENT_KEYS_MAX,
-        existing_values::DifferentValue,
         progress_counters::ProgressCounters,
+        record::existing_values::DifferentValue,
         record::{BulkRecord, RecordWriteOutcome, RecordWriter},
         restore_marker::UnfinishedRestoreMarker,
         write_batches::{BatchWriter, BatchableItem, BatchedItemOutcome, INPUT_CHUNK_BYTES},

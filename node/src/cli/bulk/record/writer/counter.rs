@@ -10,7 +10,9 @@ use quorate_wire::{ErrorCode, GetReply, Version};
 
 use super::{RecordWriteOutcome, RecordWriter, parse_counter, was_conditional_write_applied};
 use crate::cli::{
-    bulk::{existing_values::DifferentValue, record::json_line::BulkRecord, retry::Backoff},
+    bulk::{
+        record::existing_values::DifferentValue, record::json_line::BulkRecord, retry::Backoff,
+    },
     failure::Failure,
 };
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_model::{json, limits::RestoreLimits};
 use quorate_wire::Mode;
 
-use super::record::BulkSibling;
+use super::json_line::BulkSibling;
 
 /// What a write does if its key has a value that differs from the new ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
