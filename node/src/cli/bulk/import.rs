@@ -46,7 +46,7 @@ use self::{
     line_reader::{LineFormat, LineReader, LineResult, decompress_if_gzip},
     redis_snapshot::{SnapshotFile, run_on_new_thread},
     skipped_entries::SkippedEntries,
-    worker::{ImportInputKind, ImportWorker},
+    worker::{DUPLICATE_CHECK_KEYS_MAX, ImportInputKind, ImportWorker},
 };
 use super::{
     batcher::CONCURRENT_KEYS_MAX,
@@ -58,9 +58,6 @@ use super::{
 };
 use crate::cli::{failure::Failure, terminal::output::CommandOutput};
 
-/// The maximum number of key hashes (18 MiB) tracked to detect duplicate keys in the input. A duplicate of an
-/// untracked key needs `--replace`, costs one more request, and is not counted as a replacement.
-const DUPLICATE_CHECK_KEYS_MAX: usize = 1_800_000;
 /// The maximum length of a line in bytes. A line with the largest key and value is shorter.
 const LINE_BYTES_MAX: usize = 8 << 20;
 /// The advice that tells the user how to finish an import that has stopped.

@@ -26,7 +26,7 @@ use quorate_client::{Client, Context, OpId, Put, raw};
 use quorate_wire::{BucketInfo, ErrorCode, GetReply, Mode, Name};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::{DUPLICATE_CHECK_KEYS_MAX, counter_value::extract_count, line_reader::ImportLine};
+use super::{counter_value::extract_count, line_reader::ImportLine};
 use crate::cli::{
     bulk::{
         batcher::BucketBatchers,
@@ -41,6 +41,9 @@ use crate::cli::{
     terminal::quoting::format_key_and_sort,
 };
 
+/// The maximum number of key hashes (18 MiB) tracked to detect duplicate keys in the input. A duplicate of an
+/// untracked key needs `--replace`, costs one more request, and is not counted as a replacement.
+pub(super) const DUPLICATE_CHECK_KEYS_MAX: usize = 1_800_000;
 /// The memory for lines that are postponed to the end of the import, in KiB. These are lines that an earlier
 /// import wrote and that were overwritten since.
 const POSTPONED_LINES_BUDGET_KIB: usize = 16 << 10;
