@@ -291,7 +291,7 @@ impl TokenVerifier {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::files::{read_key_file, write_durably};
+    use crate::{access::cluster_key::read_key_file, config::files::write_durably};
 
     const SHOP_CLAIMS: Claims<'_> =
         Claims { name: "shop", role: Role::Write, scoped: true, expires: Some(100) };
