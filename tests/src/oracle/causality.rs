@@ -20,8 +20,8 @@ const GUARANTEE: &str = "causality (P2, W1, W4)";
 pub struct CausalityOracle {
     vectors: BTreeMap<(usize, u32), VersionVector>,
     /// The records, as (node, key), whose version vector may shrink once, because all replicas agreed to
-    /// compact it.
-    shrinkable: BTreeSet<(usize, u32)>,
+    /// compact it. Each has the vector before that compaction.
+    shrinkable: BTreeMap<(usize, u32), VersionVector>,
 }
 
 /// Records a dot that a node has allocated, and checks that no other operation has the same dot.
@@ -85,11 +85,16 @@ impl CausalityOracle {
     ) -> CheckResult {
         if let Some(before) = self.vectors.get(&(node, key))
             && !vector.dominates(before)
-            && !self.shrinkable.remove(&(node, key))
         {
-            let detail =
-                format!("the version vector of key {key} shrank from {before:?} to {vector:?}");
-            return Err(Violation::new(GUARANTEE, at, detail));
+            let Some(uncompacted) = self.shrinkable.get(&(node, key)) else {
+                let detail =
+                    format!("the version vector of key {key} shrank from {before:?} to {vector:?}");
+                return Err(Violation::new(GUARANTEE, at, detail));
+            };
+            // Otherwise the disk shows an earlier compaction, and has not synced the last one yet.
+            if vector != uncompacted {
+                self.shrinkable.remove(&(node, key));
+            }
         }
         self.vectors.insert((node, key), vector.clone());
         Ok(())
@@ -97,8 +102,8 @@ impl CausalityOracle {
 
     /// Allows a record's version vector to shrink once, because all owners have agreed to remove entries
     /// from it.
-    pub fn allow_shrink(&mut self, node: usize, key: u32) {
-        self.shrinkable.insert((node, key));
+    pub fn allow_shrink(&mut self, node: usize, key: u32, uncompacted: &VersionVector) {
+        self.shrinkable.insert((node, key), uncompacted.clone());
     }
 
     /// Forgets the last known version vector of a corrupt record, because the node may rebuild the record

@@ -45,7 +45,7 @@ impl World {
             let detail = format!("{key:?} was purged, which nobody wrote");
             return self.record_check(Err(Violation::new("no phantom (P8)", self.now, detail)));
         };
-        self.causality.allow_shrink(node, number);
+        self.causality.allow_shrink(node, number, state.version_vector());
         *self.gc_counts.entry(is_purged).or_default() += 1;
         let purge = GcEvent { key: number, state, is_purge: is_purged, at: self.now };
         let first = self.checked_gc_rounds.insert((number, gc_epoch, is_purged));
