@@ -6,7 +6,7 @@
 //! being covered is lost. This oracle checks that covered versions do disappear, and that no dot is
 //! used twice.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use quorate_model::versions::{Dot, VersionVector};
 
