@@ -17,7 +17,7 @@ use quorate_model::{
     },
     versions::ContextMacKey,
 };
-use quorate_ring::{Member, NodeId, NodeUuid, PartitionCount, Ring};
+use quorate_ring::{Member, MemberId, NodeUuid, PartitionCount, Ring};
 use quorate_runtime::{
     effect::node_io::{ClockReading, NodeOutput, RequestId},
     message::{
@@ -54,24 +54,24 @@ pub(crate) struct Cluster {
 
 /// A node with the queues that the server keeps for it.
 struct Host {
-    id: NodeId,
+    id: MemberId,
     node: Node,
     store: CommitWorker<MemoryEngine>,
     user: Principal,
     commands: Vec<Command>,
-    to_peers: BTreeMap<NodeId, BytesMut>,
+    to_peers: BTreeMap<MemberId, BytesMut>,
     to_clients: BytesMut,
 }
 
 /// The inputs that a node handles together.
 enum Batch {
     Requests(FrameReader),
-    Messages(NodeId, FrameReader),
+    Messages(MemberId, FrameReader),
     Completions(Vec<Completion>),
     Timeout,
 }
 
-fn options(ring: &Arc<Ring>, me: NodeId, number: u64) -> Options {
+fn options(ring: &Arc<Ring>, me: MemberId, number: u64) -> Options {
     Options {
         me,
         initial_ring: ring.clone(),
@@ -156,7 +156,7 @@ impl Host {
         }
     }
 
-    fn drain_outputs(&mut self, packers: &mut BTreeMap<NodeId, FramePacker>) {
+    fn drain_outputs(&mut self, packers: &mut BTreeMap<MemberId, FramePacker>) {
         while let Some(output) = self.node.poll_output() {
             match output {
                 NodeOutput::Send { to, class: TrafficClass::Data, message } => {

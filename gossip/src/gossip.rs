@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_ring::{NodeId, NodeUuid};
+use quorate_ring::{MemberId, NodeUuid};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 
@@ -41,18 +41,18 @@ use crate::{
 pub struct Gossip {
     config: Config,
     me: MemberUpdate,
-    members: BTreeMap<NodeId, MemberEntry>,
+    members: BTreeMap<MemberId, MemberEntry>,
     /// `suspects` and `down` index `members` by state, so that an idle node never has to scan it.
-    suspects: BTreeSet<NodeId>,
-    down: BTreeSet<NodeId>,
+    suspects: BTreeSet<MemberId>,
+    down: BTreeSet<MemberId>,
     /// The members of other sites.
-    remote_site_members: BTreeSet<NodeId>,
+    remote_site_members: BTreeSet<MemberId>,
     /// The members that this node probes. Unused in small clusters, where it probes all members.
-    neighbours: BTreeSet<NodeId>,
+    neighbours: BTreeSet<MemberId>,
     /// True if the set of live members has changed since `neighbours` was computed.
     are_neighbours_stale: bool,
-    rotating_neighbour: NodeId,
-    probe_order: VecDeque<NodeId>,
+    rotating_neighbour: MemberId,
+    probe_order: VecDeque<MemberId>,
     probe: Option<PendingProbe>,
     relays: BTreeMap<u64, RelayedPing>,
     broadcasts: BroadcastQueue,
@@ -60,7 +60,7 @@ pub struct Gossip {
     health: LocalHealth,
     next_sync: Instant,
     /// The first member of the next range of the membership table to send to a peer.
-    sync_cursor: NodeId,
+    sync_cursor: MemberId,
     /// True if the peer responded to the last range of the membership table that this node sent.
     is_sync_acked: bool,
     probe_round: u32,
@@ -96,7 +96,7 @@ impl Gossip {
     }
 
     /// Handles a message. Messages of unknown nodes are ignored.
-    pub fn handle_message(&mut self, now: Instant, from: NodeId, message: Message) {
+    pub fn handle_message(&mut self, now: Instant, from: MemberId, message: Message) {
         if !self.members.contains_key(&from) || message.me.node != from {
             return;
         }
@@ -131,9 +131,9 @@ impl Gossip {
     #[must_use]
     pub fn new(
         config: Config,
-        me: NodeId,
+        me: MemberId,
         process: (NodeUuid, u64),
-        peers: impl IntoIterator<Item = NodeId>,
+        peers: impl IntoIterator<Item = MemberId>,
         seed: u64,
         now: Instant,
     ) -> Self {
@@ -145,7 +145,7 @@ impl Gossip {
         let mut gossip = Self {
             health: LocalHealth::new(config.health_score_max),
             next_sync: now + first_sync,
-            sync_cursor: NodeId::new(0),
+            sync_cursor: MemberId::new(0),
             is_sync_acked: false,
             sync_rng,
             config,
@@ -179,7 +179,7 @@ impl Gossip {
     }
 
     /// Adds a node to the members that this failure detector probes.
-    pub fn add_member(&mut self, now: Instant, node: NodeId) {
+    pub fn add_member(&mut self, now: Instant, node: MemberId) {
         if node != self.me.node && !self.members.contains_key(&node) {
             self.members.insert(node, MemberEntry::new(now, node));
             self.choose_neighbours();
@@ -187,7 +187,7 @@ impl Gossip {
     }
 
     /// Sets which members are in other sites. Indirect probes use them only if no local helper is up.
-    pub fn set_remote_site_members(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
+    pub fn set_remote_site_members(&mut self, nodes: impl IntoIterator<Item = MemberId>) {
         let remote_site_members = nodes.into_iter().collect();
         self.are_neighbours_stale |= self.remote_site_members != remote_site_members;
         self.remote_site_members = remote_site_members;
@@ -208,7 +208,7 @@ impl Gossip {
     }
 
     /// Removes a node from the members that this failure detector probes.
-    pub fn remove_member(&mut self, node: NodeId) {
+    pub fn remove_member(&mut self, node: MemberId) {
         self.members.remove(&node);
         self.suspects.remove(&node);
         self.down.remove(&node);
@@ -221,7 +221,7 @@ impl Gossip {
 
     /// The state of a member; `None` for an unknown node.
     #[must_use]
-    pub fn member_state(&self, node: NodeId) -> Option<MemberState> {
+    pub fn member_state(&self, node: MemberId) -> Option<MemberState> {
         if node == self.me.node {
             return Some(MemberState::Up);
         }
@@ -230,7 +230,7 @@ impl Gossip {
 
     /// A member's latest membership update, and the time at which it entered its current state.
     #[must_use]
-    pub fn latest_member_update(&self, node: NodeId) -> Option<(MemberUpdate, Instant)> {
+    pub fn latest_member_update(&self, node: MemberId) -> Option<(MemberUpdate, Instant)> {
         self.members.get(&node).map(|row| (row.update, row.state_since))
     }
 
@@ -244,7 +244,7 @@ impl Gossip {
     /// Returns the round-trip time to a member, or zero if unknown. For an unmeasured member of another site
     /// that is not a neighbour, returns the longest known round-trip time as an estimate.
     #[must_use]
-    pub fn round_trip_time(&self, node: NodeId) -> Duration {
+    pub fn round_trip_time(&self, node: MemberId) -> Duration {
         let row = self.members.get(&node);
         let measured = row.map_or(Duration::ZERO, |row| row.rtt.min_recent_rtt());
         if measured.is_zero()
@@ -266,7 +266,7 @@ impl Gossip {
     }
 
     /// Records that a message has arrived from a peer, which proves that the peer is alive.
-    pub fn mark_alive(&mut self, now: Instant, node: NodeId) {
+    pub fn mark_alive(&mut self, now: Instant, node: MemberId) {
         let Some(row) = self.members.get_mut(&node) else {
             return;
         };
@@ -324,7 +324,7 @@ pub enum Output {
     /// Send a message; it may be lost.
     Send {
         /// The receiver.
-        to: NodeId,
+        to: MemberId,
         /// The message.
         message: Message,
     },
@@ -349,7 +349,7 @@ struct MemberEntry {
 
 impl MemberEntry {
     /// Returns the initial membership row for a node from which nothing was received yet.
-    const fn new(now: Instant, node: NodeId) -> Self {
+    const fn new(now: Instant, node: MemberId) -> Self {
         Self {
             update: MemberUpdate {
                 node,
@@ -371,7 +371,7 @@ impl MemberEntry {
 /// The probe in progress.
 #[derive(Debug)]
 struct PendingProbe {
-    target: NodeId,
+    target: MemberId,
     sequence: u64,
     sent_at: Instant,
     is_indirect: bool,
@@ -382,7 +382,7 @@ struct PendingProbe {
 /// A ping that this node sends on behalf of another member: an indirect probe in SWIM.
 #[derive(Debug)]
 struct RelayedPing {
-    requester: NodeId,
+    requester: MemberId,
     requester_sequence: u64,
     /// When to send a nack to the requester if the target has not responded; `None` once it is sent.
     nack_at: Option<Instant>,

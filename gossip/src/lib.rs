@@ -12,9 +12,9 @@
 //!
 //! ```
 //! use quorate_gossip::{Config, Gossip, Instant, MemberState};
-//! use quorate_ring::{NodeId, NodeUuid};
+//! use quorate_ring::{MemberId, NodeUuid};
 //!
-//! let (me, peer) = (NodeId::from_name("n1"), NodeId::from_name("n2"));
+//! let (me, peer) = (MemberId::from_name("n1"), MemberId::from_name("n2"));
 //! let (process, seed) = ((NodeUuid::new(1), 1), 7);
 //! let mut gossip = Gossip::new(Config::for_lan(), me, process, [peer], seed, Instant::START);
 //! assert_eq!(gossip.member_state(peer), Some(MemberState::Up));

@@ -4,7 +4,7 @@
 //! incarnations the worse state wins. Only a member raises its own incarnation, so an update that
 //! it has refuted cannot return.
 
-use quorate_ring::{NodeId, NodeUuid};
+use quorate_ring::{MemberId, NodeUuid};
 use serde::{Deserialize, Serialize};
 
 /// The state of a member. Ordered: at equal incarnations the greater one wins.
@@ -23,7 +23,7 @@ pub enum MemberState {
 #[serde(from = "WireMemberUpdate", into = "WireMemberUpdate")]
 pub struct MemberUpdate {
     /// The member.
-    pub node: NodeId,
+    pub node: MemberId,
     /// Uuid of the member's data directory; zero until a message from the member has arrived.
     pub uuid: NodeUuid,
     /// The member's boot counter, which distinguishes successive processes on one data directory.
@@ -36,7 +36,7 @@ pub struct MemberUpdate {
 
 /// The wire form of a [`MemberUpdate`]. It omits field names, so that a full probe fits in one datagram.
 #[derive(Serialize, Deserialize)]
-struct WireMemberUpdate(NodeId, NodeUuid, u64, u64, MemberState);
+struct WireMemberUpdate(MemberId, NodeUuid, u64, u64, MemberState);
 
 impl From<MemberUpdate> for WireMemberUpdate {
     fn from(update: MemberUpdate) -> Self {

@@ -4,7 +4,7 @@
 //! a datagram, so the transport must send it another way. Every message may be lost, duplicated, delayed or
 //! reordered.
 
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use serde::{Deserialize, Serialize};
 
 use crate::member::MemberUpdate;
@@ -37,7 +37,7 @@ pub enum MessageKind {
         /// The sequence number that the forwarded ack must carry.
         number: u64,
         /// The member to ping.
-        target: NodeId,
+        target: MemberId,
     },
     /// The response to `PingRequest` if the target sent no ack. It proves that the requester's own network
     /// works.
@@ -45,9 +45,9 @@ pub enum MessageKind {
     /// A range of the sender's membership table, from member `first` to `last`; requests newer rows.
     Push {
         /// The first member of the range.
-        first: NodeId,
+        first: MemberId,
         /// The last member of the range, inclusive.
-        last: NodeId,
+        last: MemberId,
     },
     /// The response to `Push`: the rows for which the responding node has newer information.
     Pull,

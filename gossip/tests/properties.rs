@@ -9,13 +9,13 @@ use quorate_gossip::{
     Config, Gossip, Instant, MemberState, MemberUpdate, Message, MessageKind, Output,
     SYNC_UPDATES_MAX,
 };
-use quorate_ring::{NodeId, NodeUuid};
+use quorate_ring::{MemberId, NodeUuid};
 
 const MEMBERS: u64 = 150;
 
 fn member_update(node: u64, incarnation: u64, state: MemberState) -> MemberUpdate {
     MemberUpdate {
-        node: NodeId::new(node),
+        node: MemberId::new(node),
         uuid: NodeUuid::new(u128::from(node)),
         boot: 1,
         incarnation,
@@ -25,9 +25,9 @@ fn member_update(node: u64, incarnation: u64, state: MemberState) -> MemberUpdat
 
 fn detector(node: u64, members: u64) -> Gossip {
     let process = (NodeUuid::new(u128::from(node)), 1);
-    let peers = (1..=members).map(NodeId::new);
+    let peers = (1..=members).map(MemberId::new);
     let config = Config::for_localhost();
-    Gossip::new(config, NodeId::new(node), process, peers, node, Instant::START)
+    Gossip::new(config, MemberId::new(node), process, peers, node, Instant::START)
 }
 
 fn any_state() -> impl Strategy<Value = MemberState> {
@@ -41,11 +41,11 @@ fn any_kind() -> impl Strategy<Value = MessageKind> {
         any::<u64>().prop_map(MessageKind::Nack),
         (any::<u64>(), 0..20_u64).prop_map(|(number, target)| MessageKind::PingRequest {
             number,
-            target: NodeId::new(target)
+            target: MemberId::new(target)
         }),
         (0..200_u64, any::<u64>()).prop_map(|(first, last)| MessageKind::Push {
-            first: NodeId::new(first),
-            last: NodeId::new(last)
+            first: MemberId::new(first),
+            last: MemberId::new(last)
         }),
         Just(MessageKind::Pull),
     ]
@@ -85,7 +85,7 @@ proptest! {
                         me: member_update(from, 1, MemberState::Up),
                         updates: updates.collect(),
                     };
-                    detector.handle_message(now, NodeId::new(from), message);
+                    detector.handle_message(now, MemberId::new(from), message);
                 }
                 DetectorInput::Wait(ms) => {
                     now = now + Duration::from_millis(ms);
@@ -96,12 +96,12 @@ proptest! {
                 if let Output::Send { to, message } = output {
                     prop_assert!(message.updates.len() <= message.kind.updates_max());
                     prop_assert_eq!(message.me.state, MemberState::Up);
-                    prop_assert_ne!(to, NodeId::new(3));
+                    prop_assert_ne!(to, MemberId::new(3));
                 }
             }
             prop_assert!(detector.local_health_score() <= Config::for_localhost().health_score_max);
             for node in (1..=12).filter(|node| *node != 3) {
-                let update = detector.latest_member_update(NodeId::new(node)).unwrap().0;
+                let update = detector.latest_member_update(MemberId::new(node)).unwrap().0;
                 let row = (update.incarnation, update.state);
                 let before = known.insert(node, row);
                 prop_assert!(before.is_none_or(|before| before <= row));
@@ -123,7 +123,7 @@ proptest! {
                 me: member_update(2, 1, MemberState::Up),
                 updates: if number == 0 { vec![update] } else { Vec::new() },
             };
-            detector.handle_message(Instant::START, NodeId::new(2), message);
+            detector.handle_message(Instant::START, MemberId::new(2), message);
             while let Some(output) = detector.poll_output() {
                 if let Output::Send { to, message } = output {
                     let carries = message.updates.contains(&update);
@@ -165,7 +165,7 @@ fn membership_table_sync_recovers_lost_updates() {
             me: member_update(2, 1, MemberState::Up),
             updates: vec![update],
         };
-        a.handle_message(Instant::START, NodeId::new(2), message);
+        a.handle_message(Instant::START, MemberId::new(2), message);
     }
     let mut now = Instant::START;
     let mut largest = 0;
@@ -183,7 +183,7 @@ fn membership_table_sync_recovers_lost_updates() {
         }
     }
     assert!(largest > 0 && largest <= SYNC_UPDATES_MAX);
-    for node in (3..=MEMBERS).map(NodeId::new) {
+    for node in (3..=MEMBERS).map(MemberId::new) {
         let incarnation =
             |detector: &Gossip| detector.latest_member_update(node).unwrap().0.incarnation;
         assert_eq!(incarnation(&a), incarnation(&b), "{node}");
@@ -197,18 +197,18 @@ fn membership_table_sync_spreads_down_state_of_member_that_was_never_heard_from(
     let dead = member_update(3, 0, MemberState::Down);
     let from_b =
         |kind, updates| Message { kind, me: member_update(2, 1, MemberState::Up), updates };
-    a.handle_message(now, NodeId::new(2), from_b(MessageKind::Ack(0), vec![dead]));
+    a.handle_message(now, MemberId::new(2), from_b(MessageKind::Ack(0), vec![dead]));
 
     while deliver_sync_messages(now, &mut a, &mut b).is_none() {
         now = now + Duration::from_millis(10);
-        a.handle_message(now, NodeId::new(2), from_b(MessageKind::Ping(0), Vec::new()));
+        a.handle_message(now, MemberId::new(2), from_b(MessageKind::Ping(0), Vec::new()));
         a.handle_timeout(now);
     }
     assert_eq!(b.member_state(dead.node), Some(MemberState::Down), "in a push");
 
     let mut b = detector(2, 3);
-    let push = MessageKind::Push { first: NodeId::new(1), last: dead.node };
-    a.handle_message(now, NodeId::new(2), from_b(push, Vec::new()));
+    let push = MessageKind::Push { first: MemberId::new(1), last: dead.node };
+    a.handle_message(now, MemberId::new(2), from_b(push, Vec::new()));
     deliver_sync_messages(now, &mut a, &mut b);
     assert_eq!(b.member_state(dead.node), Some(MemberState::Down), "in the response to a push");
 }

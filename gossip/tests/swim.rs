@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use proptest::prelude::*;
 use quorate_gossip::{Config, Gossip, Instant, MemberState, MemberUpdate, Message, Output};
-use quorate_ring::{NodeId, NodeUuid};
+use quorate_ring::{MemberId, NodeUuid};
 use rand::SeedableRng as _;
 use rand_pcg::Pcg64Mcg;
 
@@ -23,8 +23,8 @@ struct Cluster {
     rng: Pcg64Mcg,
 }
 
-fn id(at: usize) -> NodeId {
-    NodeId::new(at as u64 + 1)
+fn id(at: usize) -> MemberId {
+    MemberId::new(at as u64 + 1)
 }
 
 fn detector(at: usize, count: usize, boot: u64, now: Instant) -> Gossip {

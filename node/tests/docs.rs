@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use quorate_ring::{Member, NodeId, Partition, PartitionCount, Placement, Ring, Token};
+use quorate_ring::{Member, MemberId, Partition, PartitionCount, Placement, Ring, Token};
 use quorate_runtime::message::wire;
 use quorate_wire::{
     Frame, FrameReader, Hello, HelloReply, Request, Response, decode_body, frame, frame::kind,
@@ -141,7 +141,7 @@ fn documented_tokens_and_node_ids_match_code() {
         assert_eq!([&row[3], &row[4]], [&token.to_string(), &partition.0.to_string()]);
     }
     for row in table_rows("| name | id |") {
-        assert_eq!(row[1], NodeId::from_name(&row[0]).to_string());
+        assert_eq!(row[1], MemberId::from_name(&row[0]).to_string());
     }
 }
 

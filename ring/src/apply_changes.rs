@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     cluster_config::ClusterConfig,
     cluster_version::ClusterVersion,
-    ids::NodeId,
+    ids::MemberId,
     member::{Member, check_name},
     partition::PartitionCount,
     placement::{Placement, PlacementRule, SiteCounts},
@@ -80,11 +80,11 @@ pub(crate) struct PlannedTopology {
     /// The current ring, extended with a rule for each newly allocated placement id.
     pub(crate) old: Ring,
     pub(crate) ring: Ring,
-    pub(crate) dead: Vec<NodeId>,
+    pub(crate) dead: Vec<MemberId>,
     pub(crate) buckets: BucketPlacements,
     /// How each site of the new ring was balanced.
     pub(crate) balancing: BTreeMap<String, Balancing>,
-    replacements: BTreeMap<NodeId, NodeId>,
+    replacements: BTreeMap<MemberId, MemberId>,
     sharding: Sharding,
 }
 
@@ -315,9 +315,9 @@ struct MemberChanges {
     /// The new ring, without preference lists and shards.
     ring: Ring,
     /// All shards of the dead nodes.
-    dead: Vec<NodeId>,
+    dead: Vec<MemberId>,
     /// Maps each replaced node to its replacement.
-    replacements: BTreeMap<NodeId, NodeId>,
+    replacements: BTreeMap<MemberId, MemberId>,
 }
 
 fn apply_member_changes(
@@ -329,7 +329,7 @@ fn apply_member_changes(
     // still waiting for it to hand over its records.
     let known = config.members_of_either_ring();
     let has_left = |name: &str| {
-        let id = NodeId::from_name(name);
+        let id = MemberId::from_name(name);
         check_name(name).is_ok() && old.member(id).is_none() && known.contains(&id)
     };
     let mut members: Vec<Member> = old.nodes().cloned().collect();
@@ -354,13 +354,13 @@ fn apply_member_changes(
             }
             Change::Remove(name) => {
                 let node = if has_left(name) {
-                    NodeId::from_name(name)
+                    MemberId::from_name(name)
                 } else {
                     members.remove(find(&members, name)?).id
                 };
                 dead.push(node);
                 // This includes the shards that the last change has taken out of the ring.
-                dead.extend(known.iter().filter(|id| **id != node && id.shares_machine_with(node)));
+                dead.extend(known.iter().filter(|id| **id != node && id.shares_node_with(node)));
             }
             Change::Replace(name, member) => {
                 let member = check_new(&members, member)?;

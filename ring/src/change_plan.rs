@@ -15,7 +15,7 @@ pub use self::movement::{NodePartitions, RangeOwners, ReplicaMove};
 use crate::{
     apply_changes::{BucketPlacements, PlanError, PlannedTopology},
     cluster_config::ClusterConfig,
-    ids::{NodeId, NodeUuid},
+    ids::{MemberId, NodeUuid},
     member::Member,
     partition::PartitionCount,
     placement::Placement,
@@ -36,11 +36,11 @@ pub struct ChangePlan {
     /// The placement id that each bucket has once the change begins.
     pub buckets: BucketPlacements,
     /// Members that the operator has declared dead.
-    pub dead: Vec<NodeId>,
+    pub dead: Vec<MemberId>,
     /// The replicas that move in any bucket, in order of partition.
     pub moves: Vec<ReplicaMove>,
     /// The effect on each member of either ring.
-    pub nodes: BTreeMap<NodeId, NodePartitions>,
+    pub nodes: BTreeMap<MemberId, NodePartitions>,
     /// The imbalance before and after the change: the fullest node's partitions per unit of weight,
     /// divided by the mean of its site, in the bucket for which that is highest.
     pub imbalance: (f64, f64),
@@ -70,7 +70,7 @@ impl ChangePlan {
         self,
         stable: &ClusterConfig,
         note: String,
-        uuid: impl Fn(NodeId) -> NodeUuid,
+        uuid: impl Fn(MemberId) -> NodeUuid,
     ) -> ClusterConfig {
         ClusterConfig {
             old_ring: Some(self.old),
@@ -144,7 +144,7 @@ impl ChangePlan {
 
     /// Returns the id of a member's first shard, which stands for its node in [`by_node`](Self::by_node).
     #[must_use]
-    pub fn node_of(&self, id: NodeId) -> NodeId {
+    pub fn node_of(&self, id: MemberId) -> MemberId {
         let member = self.ring.member(id).or_else(|| self.old.member(id));
         member.map_or(id, |member| member.id_of_shard(Shard::FIRST))
     }
@@ -157,7 +157,7 @@ impl ChangePlan {
         let nodes = Movement::new(&old, &ring, self.buckets.placements_in_use()).nodes;
         let mut plan = Self { ring, old, nodes, ..self.clone() };
         // The shards of a dead node follow its first one.
-        plan.dead.dedup_by_key(|id| id.machine());
+        plan.dead.dedup_by_key(|id| id.node());
         for step in &mut plan.moves {
             (step.from, step.to) = (self.node_of(step.from), self.node_of(step.to));
         }
@@ -166,7 +166,7 @@ impl ChangePlan {
 
     /// Returns the [`digest`](Self::digest) of the plan that leads from `old` to `ring`.
     #[must_use]
-    pub fn digest_of(old: &Ring, ring: &Ring, dead: &[NodeId]) -> String {
+    pub fn digest_of(old: &Ring, ring: &Ring, dead: &[MemberId]) -> String {
         let mut bytes = ring.to_bytes();
         bytes.extend(old.hash().to_le_bytes());
         for node in dead {
@@ -258,16 +258,16 @@ fn redundancy_warnings(ring: &Ring, site: &str, used: &BTreeSet<Placement>) -> V
     warnings
 }
 
-fn is_majority_dead(dead: &[NodeId], old: &Ring) -> bool {
+fn is_majority_dead(dead: &[MemberId], old: &Ring) -> bool {
     let members = dead.iter().filter(|node| old.member(**node).is_some());
     2 * members.count() >= old.members().len()
 }
 
-fn data_loss_warnings(config: &ClusterConfig, dead: &[NodeId]) -> Vec<String> {
+fn data_loss_warnings(config: &ClusterConfig, dead: &[MemberId]) -> Vec<String> {
     let mut warnings = Vec::new();
-    let name = |node: &NodeId| config.member(*node).map_or("", |member| member.name.as_str());
+    let name = |node: &MemberId| config.member(*node).map_or("", |member| member.name.as_str());
     let is_node =
-        |id: &&NodeId| config.member(**id).is_none_or(|member| member.shard == Shard::FIRST);
+        |id: &&MemberId| config.member(**id).is_none_or(|member| member.shard == Shard::FIRST);
     let names: Vec<&str> = dead.iter().filter(is_node).map(name).collect();
     for name in &names {
         warnings.push(format!(

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use crate::{
     cluster_version::{ClusterVersion, UpgradeNotFinalized},
     codec::{RingDecodeError, decode_string, encode_string, take_array},
-    ids::{NodeId, NodeUuid, RingEpoch},
+    ids::{MemberId, NodeUuid, RingEpoch},
     member::{MEMBERS_MAX, Member},
     ring::Ring,
     token::Token,
@@ -79,7 +79,7 @@ impl std::fmt::Display for Phase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConfigVoter {
     /// The member.
-    pub node: NodeId,
+    pub node: MemberId,
     /// The id of the member's data directory: [`NodeUuid::ANY`] until a directory is registered, and
     /// [`NodeUuid::NONE`] while the member is being rebuilt.
     pub uuid: NodeUuid,
@@ -118,10 +118,10 @@ pub struct ClusterConfig {
     /// has each in only one of these phases.
     pub joining_or_leaving: Vec<ConfigVoter>,
     /// Members that the operator has declared permanently dead. A ring change does not wait for them.
-    pub dead: Vec<NodeId>,
+    pub dead: Vec<MemberId>,
     /// The nodes that were declared dead and have not rejoined, oldest first. Members reject these nodes.
     /// Only the last [`MEMBERS_MAX`] are kept.
-    pub removed: Vec<NodeId>,
+    pub removed: Vec<MemberId>,
     /// The removals in each site so far. Change feeds use them to detect removals that happened while a
     /// consumer was disconnected.
     pub history: BTreeMap<String, SiteRemovalHistory>,
@@ -180,9 +180,9 @@ impl ClusterConfig {
     pub fn begin_ring_change(
         &self,
         ring: Ring,
-        dead: Vec<NodeId>,
+        dead: Vec<MemberId>,
         note: String,
-        uuid: impl Fn(NodeId) -> NodeUuid,
+        uuid: impl Fn(MemberId) -> NodeUuid,
     ) -> Self {
         let old = self.ring.clone();
         let voters_of = |ring| {
@@ -217,7 +217,7 @@ impl ClusterConfig {
 
     /// Returns the next configuration of a ring change after all data has moved: phase `Switched`.
     #[must_use]
-    pub fn switch_reads_to_new_ring(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
+    pub fn switch_reads_to_new_ring(&self, uuid: impl Fn(MemberId) -> NodeUuid) -> Self {
         let next = self.next_epoch_config(Phase::Switched, self.note.clone());
         let voters = voters_for_ring(&next.ring, &next.dead, |node| {
             self.data_dir_id_in_next_config(node, &uuid)
@@ -227,7 +227,7 @@ impl ClusterConfig {
 
     /// Returns the configuration that completes a ring change, after which only the new ring is used.
     #[must_use]
-    pub fn complete_ring_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
+    pub fn complete_ring_change(&self, uuid: impl Fn(MemberId) -> NodeUuid) -> Self {
         let next = self.next_epoch_config(Phase::Stable, self.note.clone());
         let voters =
             voters_for_ring(&next.ring, &[], |node| self.data_dir_id_in_next_config(node, &uuid));
@@ -237,7 +237,7 @@ impl ClusterConfig {
     /// Returns the configuration that aborts a ring change and reverts to the old ring. Returns `None` unless
     /// the phase is `Moving`.
     #[must_use]
-    pub fn abort_ring_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Option<Self> {
+    pub fn abort_ring_change(&self, uuid: impl Fn(MemberId) -> NodeUuid) -> Option<Self> {
         let old = self.old_ring.clone().filter(|_| self.phase == Phase::Moving)?;
         let next = self.next_epoch_config(Phase::Stable, format!("{}; aborted", self.note));
         Some(self.update_removal_history(Self {
@@ -252,7 +252,7 @@ impl ClusterConfig {
     /// Returns the stable configuration with the ring that serves reads now. That aborts a ring
     /// change in phase `Moving`, and completes it in phase `Switched`.
     #[must_use]
-    pub fn abort_or_complete_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
+    pub fn abort_or_complete_change(&self, uuid: impl Fn(MemberId) -> NodeUuid) -> Self {
         match self.phase {
             Phase::Switched => self.complete_ring_change(uuid),
             Phase::Stable | Phase::Moving => {
@@ -265,7 +265,7 @@ impl ClusterConfig {
     /// they are rebuilt. Requests from older epochs must then be repeated, because their quorums may
     /// include these members.
     #[must_use]
-    pub fn with_suspended_members(&self, nodes: &[NodeId], note: String) -> Self {
+    pub fn with_suspended_members(&self, nodes: &[MemberId], note: String) -> Self {
         let mut next = self.next_epoch_config(self.phase, note);
         next.base_epoch = next.epoch;
         for voter in &mut next.voters {
@@ -313,7 +313,7 @@ impl ClusterConfig {
 
     /// Returns the id of the data directory registered for a member; `None` if the member does not vote.
     #[must_use]
-    pub fn voter_data_dir_id(&self, node: NodeId) -> Option<NodeUuid> {
+    pub fn voter_data_dir_id(&self, node: MemberId) -> Option<NodeUuid> {
         let voter = self.voters.iter().find(|voter| voter.node == node);
         voter.map(|voter| voter.uuid)
     }
@@ -321,7 +321,7 @@ impl ClusterConfig {
     /// Returns the id of the data directory with which a member takes part in Paxos on keys of strong
     /// buckets. Covers joining and leaving members too.
     #[must_use]
-    pub fn paxos_acceptor_data_dir_id(&self, node: NodeId) -> Option<NodeUuid> {
+    pub fn paxos_acceptor_data_dir_id(&self, node: MemberId) -> Option<NodeUuid> {
         let mut all = self.voters.iter().chain(&self.joining_or_leaving);
         all.find(|voter| voter.node == node).map(|voter| voter.uuid)
     }
@@ -329,7 +329,7 @@ impl ClusterConfig {
     /// True if the member has lost its data and is being rebuilt, so that its earlier
     /// acknowledgements do not count.
     #[must_use]
-    pub fn is_suspended_for_rebuild(&self, node: NodeId) -> bool {
+    pub fn is_suspended_for_rebuild(&self, node: MemberId) -> bool {
         self.voter_data_dir_id(node) == Some(NodeUuid::NONE)
     }
 
@@ -337,8 +337,8 @@ impl ClusterConfig {
     /// stays, since only a rebuild may change it. A member without an id gets `uuid(node)`.
     fn data_dir_id_in_next_config(
         &self,
-        node: NodeId,
-        uuid: &impl Fn(NodeId) -> NodeUuid,
+        node: MemberId,
+        uuid: &impl Fn(MemberId) -> NodeUuid,
     ) -> NodeUuid {
         self.paxos_acceptor_data_dir_id(node).unwrap_or_else(|| uuid(node))
     }
@@ -363,7 +363,7 @@ impl ClusterConfig {
             .filter(is_retired)
             .filter_map(|voter| self.member(voter.node))
             .collect();
-        retired.dedup_by_key(|member| member.id.machine());
+        retired.dedup_by_key(|member| member.id.node());
         for member in retired {
             next.history.entry(member.site.clone()).or_default().retired_directories += 1;
         }
@@ -467,17 +467,17 @@ impl ClusterConfig {
 
     /// Looks a member up in the current and the old ring.
     #[must_use]
-    pub fn member(&self, id: NodeId) -> Option<&Member> {
+    pub fn member(&self, id: MemberId) -> Option<&Member> {
         let old = self.old_ring.as_ref().and_then(|old| old.member(id));
         self.ring.member(id).or(old)
     }
 
     /// Returns the members of the old or the new ring that were not declared dead.
     #[must_use]
-    pub fn members_of_either_ring(&self) -> Vec<NodeId> {
+    pub fn members_of_either_ring(&self) -> Vec<MemberId> {
         let old = self.old_ring.iter().flat_map(Ring::members);
         let all = self.ring.members().iter().chain(old);
-        let mut all: Vec<NodeId> = all.map(|member| member.id).collect();
+        let mut all: Vec<MemberId> = all.map(|member| member.id).collect();
         all.retain(|id| !self.dead.contains(id));
         all.sort_unstable();
         all.dedup();
@@ -486,7 +486,7 @@ impl ClusterConfig {
 
     /// True if `node`, running on the data directory `uuid`, may vote on the next epoch.
     #[must_use]
-    pub fn may_vote_on_next_config(&self, node: NodeId, uuid: NodeUuid) -> bool {
+    pub fn may_vote_on_next_config(&self, node: MemberId, uuid: NodeUuid) -> bool {
         let registered = self.voter_data_dir_id(node);
         registered.is_some_and(|registered| registered == uuid || registered == NodeUuid::ANY)
     }
@@ -522,8 +522,8 @@ impl ClusterConfig {
             out.extend(bytes);
         }
         encode_voters(&mut out, &self.voters);
-        encode_node_ids(&mut out, &self.dead);
-        encode_node_ids(&mut out, &self.removed);
+        encode_member_ids(&mut out, &self.dead);
+        encode_member_ids(&mut out, &self.removed);
         encode_voters(&mut out, &self.joining_or_leaving);
         out.extend(length_prefix(self.history.len()).to_le_bytes());
         for (site, history) in &self.history {
@@ -561,8 +561,8 @@ impl ClusterConfig {
         let buckets = take_length_prefixed(&mut rest)?;
         let access = take_length_prefixed(&mut rest)?;
         let voters = decode_voters(&mut rest, MEMBERS_MAX)?;
-        let dead = decode_node_ids(&mut rest)?;
-        let removed = decode_node_ids(&mut rest)?;
+        let dead = decode_member_ids(&mut rest)?;
+        let removed = decode_member_ids(&mut rest)?;
         let joining_or_leaving = decode_voters(&mut rest, 2 * MEMBERS_MAX)?;
         let mut history = BTreeMap::new();
         for _ in 0..decode_list_length(&mut rest, usize::MAX)? {
@@ -623,8 +623,8 @@ fn decode_format_and_version(rest: &mut &[u8]) -> Result<ClusterVersion, RingDec
 
 fn voters_for_ring(
     ring: &Ring,
-    dead: &[NodeId],
-    uuid: impl Fn(NodeId) -> NodeUuid,
+    dead: &[MemberId],
+    uuid: impl Fn(MemberId) -> NodeUuid,
 ) -> Vec<ConfigVoter> {
     let alive = ring.members().iter().map(|member| member.id);
     let alive = alive.filter(|node| !dead.contains(node));
@@ -635,17 +635,17 @@ fn length_prefix(length: usize) -> u32 {
     u32::try_from(length).expect("rings and lists are bounded")
 }
 
-fn encode_node_ids(out: &mut Vec<u8>, nodes: &[NodeId]) {
+fn encode_member_ids(out: &mut Vec<u8>, nodes: &[MemberId]) {
     out.extend(length_prefix(nodes.len()).to_le_bytes());
     for node in nodes {
         out.extend(node.get().to_le_bytes());
     }
 }
 
-fn decode_node_ids(rest: &mut &[u8]) -> Result<Vec<NodeId>, RingDecodeError> {
+fn decode_member_ids(rest: &mut &[u8]) -> Result<Vec<MemberId>, RingDecodeError> {
     let mut nodes = Vec::new();
     for _ in 0..decode_list_length(rest, MEMBERS_MAX)? {
-        nodes.push(NodeId::new(u64::from_le_bytes(take_array(rest)?)));
+        nodes.push(MemberId::new(u64::from_le_bytes(take_array(rest)?)));
     }
     Ok(nodes)
 }
@@ -661,7 +661,7 @@ fn encode_voters(out: &mut Vec<u8>, voters: &[ConfigVoter]) {
 fn decode_voters(rest: &mut &[u8], max: usize) -> Result<Vec<ConfigVoter>, RingDecodeError> {
     let mut voters = Vec::new();
     for _ in 0..decode_list_length(rest, max)? {
-        let node = NodeId::new(u64::from_le_bytes(take_array(rest)?));
+        let node = MemberId::new(u64::from_le_bytes(take_array(rest)?));
         let uuid = NodeUuid::new(u128::from_le_bytes(take_array(rest)?));
         voters.push(ConfigVoter { node, uuid });
     }

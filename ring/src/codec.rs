@@ -198,7 +198,7 @@ pub(crate) fn decode_string<'a>(bytes: &mut &'a [u8]) -> Result<&'a str, RingDec
 
 /// Returns the number of shards of each node; `None` unless the sorted members form whole nodes of one size.
 fn count_shards(members: &[Member]) -> Option<ShardCount> {
-    let mut nodes = members.chunk_by(|a, b| a.id.shares_machine_with(b.id));
+    let mut nodes = members.chunk_by(|a, b| a.id.shares_node_with(b.id));
     let count = nodes.clone().next()?.len();
     let shards = ShardCount::new(count.try_into().ok()?)?;
     let is_whole = |node: &[Member]| {

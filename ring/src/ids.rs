@@ -1,6 +1,6 @@
 //! Newtypes that identify nodes, data directories and ring epochs.
 //!
-//! A *member* of the ring is identified by its name, which is bound to its certificate. [`NodeId`] is a hash
+//! A *member* of the ring is identified by its name, which is bound to its certificate. [`MemberId`] is a hash
 //! of that name, used in messages and comparisons. A [`NodeUuid`] identifies a data directory, and is part of
 //! every dot (version id). A wiped or cloned directory gets a new one.
 
@@ -10,18 +10,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::shard::{SHARDS_MAX, Shard};
 
-/// Identifies a whole node: all its shards have the same one. Whatever must survive the loss of a machine
-/// counts these, not [`NodeId`]s.
+/// Identifies a whole node: all its shards have the same one. Whatever must survive the loss of a node
+/// counts these, not [`MemberId`]s.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct MachineId(u64);
+pub struct NodeId(u64);
 
 /// A member's id: the first 64 bits of the murmur3 hash of its node's name, so that every node derives the
 /// same id. The number of its shard is combined with the lowest four bits by exclusive or. A ring rejects two
 /// nodes whose other bits collide.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct NodeId(u64);
+pub struct MemberId(u64);
 
-impl NodeId {
+impl MemberId {
     /// The id of the member with this name.
     #[must_use]
     pub fn from_name(name: &str) -> Self {
@@ -38,14 +38,14 @@ impl NodeId {
 
     /// Returns the node of which this member is a shard.
     #[must_use]
-    pub const fn machine(self) -> MachineId {
-        MachineId(self.0 / SHARDS_MAX as u64)
+    pub const fn node(self) -> NodeId {
+        NodeId(self.0 / SHARDS_MAX as u64)
     }
 
     /// True if both members are shards of one node, or the same member.
     #[must_use]
-    pub fn shares_machine_with(self, other: Self) -> bool {
-        self.machine() == other.machine()
+    pub fn shares_node_with(self, other: Self) -> bool {
+        self.node() == other.node()
     }
 
     /// Wraps an id read from the wire or from disk.
@@ -61,13 +61,13 @@ impl NodeId {
     }
 }
 
-impl fmt::Debug for NodeId {
+impl fmt::Debug for MemberId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "node-{:016x}", self.0)
     }
 }
 
-impl fmt::Display for NodeId {
+impl fmt::Display for MemberId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)
     }

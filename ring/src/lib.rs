@@ -44,7 +44,7 @@
 //! # Nodes and shards
 //!
 //! A node may consist of several members, its [`Shard`]s, each of which holds a different part of the tokens.
-//! A [`NodeId`] identifies a member, and a [`MachineId`] the whole node. Rings are built and changed in terms
+//! A [`MemberId`] identifies a member, and a [`NodeId`] the whole node. Rings are built and changed in terms
 //! of whole nodes, and [`Ring::by_node`] folds the shards back into them.
 //!
 //! The crate uses no IO, clocks or randomness, so every node and client computes the same placement
@@ -77,7 +77,7 @@ pub use cluster_config::{
 };
 pub use cluster_version::{ClusterVersion, UpgradeNotFinalized};
 pub use codec::RingDecodeError;
-pub use ids::{MachineId, NodeId, NodeUuid, RingEpoch};
+pub use ids::{MemberId, NodeId, NodeUuid, RingEpoch};
 pub use member::{
     DEFAULT_SITE_NAME, MEMBERS_MAX, Member, MemberError, NAME_BYTES_MAX, WEIGHT_MAX, check_address,
 };

@@ -1,6 +1,6 @@
 //! A ring member's name, address, site, zone and weight, and their validation.
 
-use crate::{ids::NodeId, shard::Shard};
+use crate::{ids::MemberId, shard::Shard};
 
 /// The default site name.
 pub const DEFAULT_SITE_NAME: &str = "main";
@@ -17,7 +17,7 @@ pub const WEIGHT_MAX: u32 = 1_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// The member's id, derived from its name.
-    pub id: NodeId,
+    pub id: MemberId,
     /// The name in the node's certificate. All shards but the first append their number, as in `db1/3`.
     pub name: String,
     /// Which shard of its node the member is, derived from its name.
@@ -80,7 +80,7 @@ impl Member {
             return Err(MemberError::Weight(weight));
         }
         Ok(Self {
-            id: NodeId::from_name(name),
+            id: MemberId::from_name(name),
             name: name.to_owned(),
             shard,
             address: address.to_owned(),
@@ -109,7 +109,7 @@ impl Member {
 
     /// Returns the id of a shard of the member's node.
     #[must_use]
-    pub const fn id_of_shard(&self, shard: Shard) -> NodeId {
+    pub const fn id_of_shard(&self, shard: Shard) -> MemberId {
         self.id.toggle_shard(self.shard).toggle_shard(shard)
     }
 

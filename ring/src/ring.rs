@@ -17,7 +17,7 @@ use std::{
 use smallvec::SmallVec;
 
 use crate::{
-    ids::{NodeId, RingEpoch},
+    ids::{MemberId, RingEpoch},
     member::{MEMBERS_MAX, Member, MemberError},
     partition::{Partition, PartitionCount},
     placement::{DEFAULT_PLACEMENT_NAME, Placement, PlacementRule, SiteCounts},
@@ -31,7 +31,7 @@ use crate::{
 const DEFAULT_REPLICAS: u8 = 3;
 
 /// The nodes that hold the primary replicas of a key.
-pub type Owners = SmallVec<NodeId, 6>;
+pub type Owners = SmallVec<MemberId, 6>;
 
 /// The nodes that own a key in one site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub struct KeyOwnersInSite<'a> {
     /// The configured number of replicas. `nodes` is shorter if the site has fewer members than that.
     pub replicas: u8,
     /// The owners, in order of preference.
-    pub nodes: &'a [NodeId],
+    pub nodes: &'a [MemberId],
 }
 
 /// Why a ring cannot be built from a list of members.
@@ -217,7 +217,7 @@ impl Ring {
         &mut self,
         old: &Self,
         sharding: &Sharding,
-        replacements: &BTreeMap<NodeId, NodeId>,
+        replacements: &BTreeMap<MemberId, MemberId>,
         used: &BTreeSet<Placement>,
         balancing: impl Fn(&str) -> Balancing,
     ) {
@@ -299,7 +299,7 @@ impl Ring {
     /// Returns a copy of this ring with the addresses that `address_of` gives. A member for which it
     /// returns `None` keeps its address.
     #[must_use]
-    pub fn with_addresses<'a>(&self, address_of: impl Fn(NodeId) -> Option<&'a str>) -> Self {
+    pub fn with_addresses<'a>(&self, address_of: impl Fn(MemberId) -> Option<&'a str>) -> Self {
         let mut ring = self.clone();
         for member in &mut ring.members {
             if let Some(address) = address_of(member.id) {
@@ -365,7 +365,7 @@ impl Ring {
 
     /// The member with this id.
     #[must_use]
-    pub fn member(&self, id: NodeId) -> Option<&Member> {
+    pub fn member(&self, id: MemberId) -> Option<&Member> {
         let at = self.members.binary_search_by_key(&id, |member| member.id).ok()?;
         Some(&self.members[at])
     }
@@ -450,7 +450,7 @@ impl Ring {
 
     /// Returns the first `count` nodes of a partition's preference list in a site. Empty for an unknown site.
     #[must_use]
-    pub fn preference_list(&self, site: &str, partition: Partition, count: u8) -> &[NodeId] {
+    pub fn preference_list(&self, site: &str, partition: Partition, count: u8) -> &[MemberId] {
         self.site_preference_lists(site)
             .map_or(&[], |table| table.preference_list(partition, count))
     }
@@ -480,7 +480,7 @@ impl Ring {
         &self,
         partition: Partition,
         placement: Placement,
-    ) -> impl Iterator<Item = NodeId> + '_ {
+    ) -> impl Iterator<Item = MemberId> + '_ {
         let sites = self.partition_owners_by_site(partition, placement);
         sites.flat_map(move |owners| self.fallbacks_in_site(partition, owners))
     }
@@ -491,7 +491,7 @@ impl Ring {
         &'a self,
         partition: Partition,
         owners: KeyOwnersInSite<'a>,
-    ) -> impl Iterator<Item = NodeId> + 'a {
+    ) -> impl Iterator<Item = MemberId> + 'a {
         let mut seen = owners.nodes.to_vec();
         let shard = self.shards.shard_of_partition(self.partitions, partition);
         let members = self.members_in_site(owners.site).filter(move |member| member.shard == shard);
@@ -501,7 +501,7 @@ impl Ring {
         let table = self.site_preference_lists(owners.site).into_iter();
         let along =
             table.flat_map(move |table| table.walk_nodes_from_partition(partition, self.shards));
-        let is_new = move |node: &NodeId| {
+        let is_new = move |node: &MemberId| {
             let is_new = !seen.contains(node);
             if is_new {
                 seen.push(*node);
@@ -549,7 +549,7 @@ fn sorted_nodes(mut members: Vec<Member>) -> Result<Vec<Member>, RingError> {
         return Err(RingError::PartOfNode(part.name.clone()));
     }
     members.sort_by(|a, b| (a.id, &a.name).cmp(&(b.id, &b.name)));
-    if let Some([a, b]) = members.array_windows().find(|[a, b]| a.id.shares_machine_with(b.id)) {
+    if let Some([a, b]) = members.array_windows().find(|[a, b]| a.id.shares_node_with(b.id)) {
         return Err(RingError::DuplicateId(a.name.clone(), b.name.clone()));
     }
     Ok(members)

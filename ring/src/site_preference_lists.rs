@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     fair_shares::{FairShare, fair_shares},
-    ids::NodeId,
+    ids::MemberId,
     member::Member,
     partition::{Partition, PartitionCount},
     partition_assignment::{self, PreferenceLists, WeightedNode},
@@ -35,7 +35,7 @@ pub(crate) struct SiteChange<'a> {
     pub(crate) before: Vec<&'a Member>,
     pub(crate) after: Vec<&'a Member>,
     /// Maps a member to the one that takes over its positions.
-    pub(crate) replacements: &'a BTreeMap<NodeId, NodeId>,
+    pub(crate) replacements: &'a BTreeMap<MemberId, MemberId>,
     pub(crate) partitions: PartitionCount,
     pub(crate) replicas_max: u8,
     /// The replica counts of the buckets that the site stores after the change.
@@ -48,7 +48,7 @@ pub(crate) struct SiteChange<'a> {
 pub(crate) struct SitePreferenceLists {
     pub(crate) site: String,
     /// The lists of all partitions, concatenated; each has `length` nodes.
-    pub(crate) lists: Vec<NodeId>,
+    pub(crate) lists: Vec<MemberId>,
     pub(crate) length: usize,
 }
 
@@ -118,9 +118,9 @@ impl SitePreferenceLists {
     fn lists_as_indices(
         &self,
         members: &[&Member],
-        replacements: &BTreeMap<NodeId, NodeId>,
+        replacements: &BTreeMap<MemberId, MemberId>,
     ) -> Vec<Vec<Option<usize>>> {
-        let index = |id: &NodeId| index_of(members, replacements, *id);
+        let index = |id: &MemberId| index_of(members, replacements, *id);
         self.lists.chunks(self.length).map(|list| list.iter().map(index).collect()).collect()
     }
 
@@ -159,7 +159,7 @@ impl SitePreferenceLists {
         let lists = self.lists.chunks(self.length);
         let before = lists.len();
         let after = partitions.count() as usize;
-        let lists: Vec<NodeId> = if after == 2 * before {
+        let lists: Vec<MemberId> = if after == 2 * before {
             lists.flat_map(|list| [list, list].concat()).collect()
         } else if before == 2 * after {
             lists.step_by(2).flatten().copied().collect()
@@ -172,7 +172,7 @@ impl SitePreferenceLists {
     }
 
     /// Returns the first `count` nodes of a partition's list, or all if it is shorter.
-    pub(crate) fn preference_list(&self, partition: Partition, count: u8) -> &[NodeId] {
+    pub(crate) fn preference_list(&self, partition: Partition, count: u8) -> &[MemberId] {
         let start = partition.0 as usize * self.length;
         &self.lists[start..start + self.length.min(count.into())]
     }
@@ -183,7 +183,7 @@ impl SitePreferenceLists {
         &self,
         partition: Partition,
         shards: ShardCount,
-    ) -> impl Iterator<Item = NodeId> + '_ {
+    ) -> impl Iterator<Item = MemberId> + '_ {
         let per_shard = self.entries_per_shard(shards);
         let start = partition.0 as usize * self.length;
         let first = start - start % per_shard;
@@ -228,8 +228,8 @@ pub(crate) fn list_length(nodes: usize, replicas_max: u8) -> usize {
 /// Returns the position in `members` of a node, or of its replacement.
 fn index_of(
     members: &[&Member],
-    replacements: &BTreeMap<NodeId, NodeId>,
-    id: NodeId,
+    replacements: &BTreeMap<MemberId, MemberId>,
+    id: MemberId,
 ) -> Option<usize> {
     let id = replacements.get(&id).unwrap_or(&id);
     members.binary_search_by_key(id, |member| member.id).ok()

@@ -14,7 +14,7 @@ use crate::{
         RingDecodeError, decode_member, decode_replica_counts, decode_string, encode_member,
         encode_replica_counts, encode_string, take_array,
     },
-    ids::{NodeId, RingEpoch},
+    ids::{MemberId, RingEpoch},
     member::{DEFAULT_SITE_NAME, MEMBERS_MAX, Member},
     placement::SiteCounts,
     ring::Ring,
@@ -108,7 +108,7 @@ impl Change {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct TimestampedChange {
-    timestamp: (u64, NodeId),
+    timestamp: (u64, MemberId),
     /// The staged change; `None` is a tombstone for a change that was withdrawn.
     change: Option<Change>,
 }
@@ -179,7 +179,7 @@ impl StagedChanges {
 
     /// Stages a change, replacing an earlier change of the same node. Returns false if too many
     /// changes are staged.
-    pub fn stage(&mut self, by: NodeId, change: Change) -> bool {
+    pub fn stage(&mut self, by: MemberId, change: Change) -> bool {
         let entry_key = change.deduplication_key();
         if self.entries.len() >= MEMBERS_MAX && !self.entries.contains_key(&entry_key) {
             return false;
@@ -191,7 +191,7 @@ impl StagedChanges {
     }
 
     /// Withdraws all changes.
-    pub fn clear(&mut self, by: NodeId) {
+    pub fn clear(&mut self, by: MemberId) {
         let timestamp = (self.latest_timestamp() + 1, by);
         for entry in self.entries.values_mut() {
             *entry = TimestampedChange { timestamp, change: None };
@@ -266,7 +266,7 @@ impl StagedChanges {
         for _ in 0..count {
             let entry_key = decode_string(&mut rest)?.to_owned();
             let counter = u64::from_le_bytes(take_array(&mut rest)?);
-            let node = NodeId::new(u64::from_le_bytes(take_array(&mut rest)?));
+            let node = MemberId::new(u64::from_le_bytes(take_array(&mut rest)?));
             let change = decode_change(&mut rest)?;
             let timestamp = (counter, node);
             staged.entries.insert(entry_key, TimestampedChange { timestamp, change });

@@ -4,11 +4,11 @@
 
 use proptest::prelude::*;
 use quorate_ring::{
-    Change, ChangePlan, ClusterConfig, ConfigVoter, Member, NodeId, NodeUuid, PartitionCount,
+    Change, ChangePlan, ClusterConfig, ConfigVoter, Member, MemberId, NodeUuid, PartitionCount,
     Phase, Placement, PlanError, Ring, RingEpoch, StagedChanges, Token,
 };
 
-const ME: NodeId = NodeId::new(1);
+const ME: MemberId = MemberId::new(1);
 
 fn member(at: usize) -> Member {
     let address = format!("127.0.0.1:{}", 7400 + at);
@@ -29,7 +29,7 @@ fn staged(config: &ClusterConfig, changes: impl IntoIterator<Item = Change>) -> 
     staged
 }
 
-fn uuid(node: NodeId) -> NodeUuid {
+fn uuid(node: MemberId) -> NodeUuid {
     NodeUuid::new(u128::from(node.get()))
 }
 
@@ -55,7 +55,7 @@ fn zone_and_weight_changes_respread_replicas_across_zones() {
     let all = staged(&config, changes.into_iter().chain([weight]));
     assert_eq!(StagedChanges::from_bytes(&all.to_bytes()).unwrap(), all);
     let plan = ChangePlan::new(&config, &all, Placement::new(3)).unwrap();
-    let reweighted = plan.ring.member(NodeId::from_name("n5")).unwrap();
+    let reweighted = plan.ring.member(MemberId::from_name("n5")).unwrap();
     assert_eq!((reweighted.zone.as_str(), reweighted.weight), ("z", 2));
     for p in (0..64).map(quorate_ring::Partition) {
         let owners = plan.ring.partition_owners(p, Placement::new(3));
@@ -74,7 +74,7 @@ fn replacement_node_takes_over_only_replaced_nodes_replicas() {
     let config = initial_config(6, 64);
     let change = Change::Replace("n2".to_owned(), member(9));
     let plan = ChangePlan::new(&config, &staged(&config, [change]), Placement::new(3)).unwrap();
-    let gone = NodeId::from_name("n2");
+    let gone = MemberId::from_name("n2");
     assert!(plan.moves.iter().all(|step| step.from == gone && step.to == member(9).id));
     assert_eq!(plan.nodes[&gone].before, plan.nodes[&member(9).id].after);
 }
@@ -274,7 +274,7 @@ proptest! {
         let make = |list: &[(usize, u64)]| {
             let mut staged = StagedChanges::new(RingEpoch::new(1));
             for (at, by) in list {
-                let by = NodeId::new(*by);
+                let by = MemberId::new(*by);
                 match by.get() {
                     0 => staged.clear(by),
                     1 => drop(staged.stage(by, Change::Leave(format!("n{at}")))),
@@ -288,7 +288,7 @@ proptest! {
         let two = {
             let mut two = StagedChanges::new(RingEpoch::new(1));
             for (at, by) in &right {
-                two.stage(NodeId::new(10 + by), Change::Leave(format!("n{at}")));
+                two.stage(MemberId::new(10 + by), Change::Leave(format!("n{at}")));
             }
             two
         };

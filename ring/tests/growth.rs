@@ -14,11 +14,11 @@
 use std::collections::BTreeSet;
 
 use quorate_ring::{
-    Change, ChangePlan, ClusterConfig, Member, NodeId, Partition, PartitionCount, Placement, Ring,
-    StagedChanges,
+    Change, ChangePlan, ClusterConfig, Member, MemberId, Partition, PartitionCount, Placement,
+    Ring, StagedChanges,
 };
 
-const ME: NodeId = NodeId::new(1);
+const ME: MemberId = MemberId::new(1);
 const PLACEMENT: Placement = Placement::new(3);
 const N: usize = PLACEMENT.id() as usize;
 

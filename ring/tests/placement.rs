@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
-use quorate_ring::{Member, NodeId, Partition, PartitionCount, Placement, Ring};
+use quorate_ring::{Member, MemberId, Partition, PartitionCount, Placement, Ring};
 
 fn members(count: usize, zones: usize, weight: impl Fn(usize) -> u32) -> Vec<Member> {
     let member = |at| {
@@ -33,8 +33,9 @@ fn lists(ring: &Ring, n: usize) -> impl Iterator<Item = quorate_ring::Owners> {
     (0..ring.partitions().count()).map(move |p| ring.partition_owners(Partition(p), placement))
 }
 
-fn replicas_per_weight(ring: &Ring, n: usize) -> BTreeMap<NodeId, f64> {
-    let mut replicas: BTreeMap<NodeId, f64> = ring.members().iter().map(|m| (m.id, 0.0)).collect();
+fn replicas_per_weight(ring: &Ring, n: usize) -> BTreeMap<MemberId, f64> {
+    let mut replicas: BTreeMap<MemberId, f64> =
+        ring.members().iter().map(|m| (m.id, 0.0)).collect();
     for node in lists(ring, n).flatten() {
         *replicas.get_mut(&node).unwrap() += 1.0;
     }
@@ -63,7 +64,7 @@ fn moved_replicas(old: &Ring, new: &Ring, n: usize) -> usize {
 
 fn check_distinct(ring: &Ring) {
     let expected = ring.members().len().min(5);
-    let zone = |id: &NodeId| ring.member(*id).unwrap().zone.clone();
+    let zone = |id: &MemberId| ring.member(*id).unwrap().zone.clone();
     let zones: BTreeSet<_> = ring.members().iter().map(|m| m.zone.clone()).collect();
     for list in lists(ring, 5) {
         assert_eq!(list.iter().collect::<BTreeSet<_>>().len(), expected);

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use quorate_ring::{
-    Change, ChangePlan, ClusterConfig, Member, MemberError, NodeId, NodeUuid, Partition,
+    Change, ChangePlan, ClusterConfig, Member, MemberError, MemberId, NodeUuid, Partition,
     PartitionCount, Placement, PlanError, Ring, RingDecodeError, RingError, Shard, ShardCount,
     StagedChanges, Token,
 };
@@ -34,7 +34,7 @@ fn initial(nodes: usize, count: u8) -> ClusterConfig {
 fn plan(config: &ClusterConfig, changes: &[Change]) -> Result<ChangePlan, PlanError> {
     let mut staged = StagedChanges::new(config.epoch);
     for change in changes {
-        assert!(staged.stage(NodeId::new(1), change.clone()));
+        assert!(staged.stage(MemberId::new(1), change.clone()));
     }
     assert_eq!(StagedChanges::from_bytes(&staged.to_bytes()).unwrap(), staged);
     let plan = ChangePlan::new(config, &staged, PLACEMENT)?;
@@ -53,7 +53,7 @@ fn complete(moving: &ClusterConfig) -> ClusterConfig {
     moving.switch_reads_to_new_ring(|_| NodeUuid::ANY).complete_ring_change(|_| NodeUuid::ANY)
 }
 
-fn names(config: &ClusterConfig, ids: &[NodeId]) -> Vec<String> {
+fn names(config: &ClusterConfig, ids: &[MemberId]) -> Vec<String> {
     let mut names: Vec<_> = ids.iter().map(|id| config.member(*id).unwrap().name.clone()).collect();
     names.sort();
     names
@@ -127,7 +127,7 @@ proptest! {
             prop_assert_eq!(plan.under_replicated, plan.ring.node_count() < 3);
             prop_assert!(plan.min_moved_share <= plan.moved_share);
             for id in config.members_of_either_ring() {
-                let has_died = plan.dead.iter().any(|dead| dead.shares_machine_with(id));
+                let has_died = plan.dead.iter().any(|dead| dead.shares_node_with(id));
                 prop_assert_eq!(plan.dead.contains(&id), has_died);
             }
             let moving = begin(&config, plan);
@@ -143,7 +143,7 @@ proptest! {
         let plan = plan(&initial(nodes, 1 << bits), &[Change::Join(node(nodes))]).unwrap();
         let owned = owned(&plan.ring);
         prop_assert!(owned.iter().max().unwrap() - owned.iter().min().unwrap() <= 1, "{:?}", owned);
-        prop_assert!(plan.moves.iter().all(|step| step.to.shares_machine_with(node(nodes).id)));
+        prop_assert!(plan.moves.iter().all(|step| step.to.shares_node_with(node(nodes).id)));
     }
 
     #[test]
@@ -155,7 +155,7 @@ proptest! {
         let config = initial(nodes, 1 << from);
         let plan = plan(&config, &[Change::Shards(shards(1 << to))]).unwrap();
         let crossing = |owners: quorate_ring::RangeOwners| {
-            let is_new = |id: &NodeId| !owners.before.iter().any(|old| old.shares_machine_with(*id));
+            let is_new = |id: &MemberId| !owners.before.iter().any(|old| old.shares_node_with(*id));
             owners.gaining().filter(is_new).count()
         };
         // Rounding within the shards can call for a little rebalancing.
@@ -168,7 +168,7 @@ proptest! {
         let name = format!("db/{number}");
         let is_shard = (1..16).any(|it| number == it.to_string());
         prop_assert_eq!(Member::of_any_shard(&name, "h:1", "z", 1).is_ok(), is_shard);
-        prop_assert_eq!(NodeId::from_name(&name).shares_machine_with(NodeId::from_name("db")), is_shard);
+        prop_assert_eq!(MemberId::from_name(&name).shares_node_with(MemberId::from_name("db")), is_shard);
         prop_assert!(Member::new(&name, "h:1", "z", 1).is_err());
     }
 }
@@ -177,7 +177,7 @@ proptest! {
 fn first_shard_is_the_node_and_others_follow_its_name_and_port() {
     let config = initial(2, 4);
     assert_eq!(config.ring.member(node(1).id), Some(&node(1)));
-    let third = config.ring.member(NodeId::from_name("n1/3")).unwrap();
+    let third = config.ring.member(MemberId::from_name("n1/3")).unwrap();
     assert_eq!((third.node_name(), third.shard.get(), &*third.address), ("n1", 3, "10.0.0.1:7403"));
     assert_eq!(third.to_shard(Shard::FIRST), Ok(node(1)));
 }

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use proptest::{prelude::*, strategy::ValueTree as _, test_runner::TestRunner};
 use quorate_ring::{
-    BucketPlacements, Change, ChangePlan, ClusterConfig, ClusterVersion, Member, NodeId, Owners,
+    BucketPlacements, Change, ChangePlan, ClusterConfig, ClusterVersion, Member, MemberId, Owners,
     Partition, PartitionCount, Placement, Ring, StagedChanges,
 };
 
@@ -32,7 +32,7 @@ fn plan_at(version: ClusterVersion, ring: &Ring, ns: &[u8], changes: &[Change]) 
     let config = ClusterConfig { version, ..ClusterConfig::initial(ring.clone()) };
     let mut staged = StagedChanges::new(config.epoch);
     for change in changes {
-        staged.stage(NodeId::new(1), change.clone());
+        staged.stage(MemberId::new(1), change.clone());
     }
     let buckets = ns.iter().map(|n| (format!("b{n}"), Placement::new(*n)));
     ChangePlan::new(&config, &staged, BucketPlacements(buckets.collect())).unwrap()
@@ -143,7 +143,7 @@ impl<'a> Step<'a> {
         Self { ring, before: before.collect(), best: best_shares(ring, n), after }
     }
 
-    fn cost(&self, partition: usize, node: NodeId) -> usize {
+    fn cost(&self, partition: usize, node: MemberId) -> usize {
         self.before[partition].iter().filter(|owners| !owners.contains(&node)).count()
     }
 
@@ -304,7 +304,7 @@ fn buckets_with_different_n_all_get_best_shares_with_few_moves() {
 }
 
 fn partitions_after(plan: &ChangePlan, name: &str) -> u64 {
-    plan.nodes[&NodeId::from_name(name)].after
+    plan.nodes[&MemberId::from_name(name)].after
 }
 
 /// Returns three nodes in three zones, which n4 has joined in the zone of n1.
@@ -375,7 +375,7 @@ fn ring_of_release_05_is_rebalanced_only_on_request() {
     let ring = plan_at(old, &grown_ring(old), &[3], &[weight("n1", 10)]).ring;
     let replace = Change::Replace("n2".to_owned(), member(5, 1, 1));
     let replaced = plan(&ring, &[3], std::slice::from_ref(&replace));
-    assert!(replaced.moves.iter().all(|step| step.to == NodeId::from_name("n5")));
+    assert!(replaced.moves.iter().all(|step| step.to == MemberId::from_name("n5")));
     let warnings = replaced.warnings.concat();
     let (_, advice) = warnings.split_once("quorate ring stage weight ").unwrap();
     let (name, same) = advice.split_once(' ').unwrap();

@@ -4,7 +4,7 @@
 
 use proptest::prelude::*;
 use quorate_ring::{
-    BucketPlacements, Change, ChangePlan, ClusterConfig, Member, NodeId, NodeUuid, Partition,
+    BucketPlacements, Change, ChangePlan, ClusterConfig, Member, MemberId, NodeUuid, Partition,
     PartitionCount, Placement, Ring, StagedChanges, Target, Token,
 };
 
@@ -27,7 +27,7 @@ fn plan(
 ) -> Result<ChangePlan, String> {
     let mut staged = StagedChanges::new(config.epoch);
     for change in changes {
-        staged.stage(NodeId::new(1), change.clone());
+        staged.stage(MemberId::new(1), change.clone());
     }
     assert_eq!(StagedChanges::from_bytes(&staged.to_bytes()).unwrap(), staged);
     let buckets = buckets.iter().map(|(name, id)| ((*name).to_owned(), *id));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_gossip::MemberState;
-use quorate_ring::{Member, NodeId};
+use quorate_ring::{Member, MemberId};
 use quorate_sim::{
     Options,
     test_cluster::{
@@ -28,7 +28,7 @@ fn member_state(cluster: &TestCluster, observer: usize, about: usize) -> Option<
 }
 
 fn address(cluster: &TestCluster, observer: usize, about: usize) -> String {
-    let node: NodeId = cluster.world.processes[about].id;
+    let node: MemberId = cluster.world.processes[about].id;
     let all = members(cluster, observer);
     let member = all.iter().find(|member| member.id == node);
     member.expect("it is a member").address.clone()

@@ -1,6 +1,6 @@
 //! Members ignore everything except join requests from nodes that are not staged or were removed.
 
-use quorate_ring::{NodeId, Ring};
+use quorate_ring::{MemberId, Ring};
 use quorate_runtime::{
     cluster::pending_members::JoinResponse,
     effect::node_io::NodeOutput,
@@ -33,7 +33,7 @@ fn deliver_join_response(
     let process = &mut cluster.world.processes[node];
     let moment = process.clock.moment(cluster.world.now);
     let machine = process.machine.as_mut().expect("it runs");
-    machine.handle_join_response(moment, NodeId::from_name(from), response);
+    machine.handle_join_response(moment, MemberId::from_name(from), response);
     cluster.world.handle_outputs(node);
     cluster.wait(1_000);
 }
@@ -49,7 +49,7 @@ fn outputs_for_message(
     let moment = process.clock.moment(cluster.world.now);
     let machine = process.machine.as_mut().expect("it runs");
     let message = Message::Ring { id: RpcId(0), message };
-    machine.handle_message(moment, NodeId::from_name(from), message);
+    machine.handle_message(moment, MemberId::from_name(from), message);
     std::iter::from_fn(|| machine.poll_output()).collect()
 }
 
@@ -58,7 +58,7 @@ fn assert_ignored(cluster: &mut TestCluster, name: &str) {
     let forged = cluster.config().with_data_dir_ids(&[], "forged".to_owned()).to_bytes();
     for node in 0..4 {
         assert!(
-            !cluster.world.processes[node].peer_addresses.contains_key(&NodeId::from_name(name))
+            !cluster.world.processes[node].peer_addresses.contains_key(&MemberId::from_name(name))
         );
         for message in [RingMessage::FetchConfig, RingMessage::ClusterConfig(forged.clone().into())]
         {
@@ -129,7 +129,7 @@ fn removed_node_is_ignored_until_staged_and_then_hands_off_records() {
         panic!("no ring");
     };
     let ring = Ring::from_bytes(&reply.ring).expect("a ring");
-    let listed = ring.member(NodeId::from_name("n5")).expect("its data still moves");
+    let listed = ring.member(MemberId::from_name("n5")).expect("its data still moves");
     assert_ne!(listed.address, cluster.world.processes[4].address);
     cluster.wait(20_000);
     assert_ignored(&mut cluster, "n5");

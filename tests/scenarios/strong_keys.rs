@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Token};
+use quorate_ring::{ClusterConfig, MemberId, Phase, Placement, Token};
 use quorate_runtime::effect::observability_event::Event;
 use quorate_sim::{
     Options,
@@ -61,7 +61,7 @@ impl AppendLogs {
     fn has_majorities(&self, config: &ClusterConfig, key: &[u8]) -> bool {
         let token = Token::for_key(config.ring.seed(), BUCKET, key);
         let processes = &self.cluster.world.processes;
-        let is_up = |id: &&NodeId| processes.iter().any(|node| node.id == **id && node.is_up());
+        let is_up = |id: &&MemberId| processes.iter().any(|node| node.id == **id && node.is_up());
         let mut rings = [config.ring_for_reads()].into_iter().chain(config.write_only_ring());
         rings.all(|ring| {
             let owners = ring.owners(token, Placement::new(self.n));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_model::storage::{BucketId, Table, lost_range::LostTokenRange};
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::cluster::{
     pending_members::JoinResponse,
     unopenable_store::{RebuildBlocker, check_rebuild_is_safe},
@@ -40,7 +40,7 @@ fn node_name(node: usize) -> String {
 fn collect_member_reports(
     cluster: &mut TestCluster,
     node: usize,
-) -> BTreeMap<NodeId, JoinResponse> {
+) -> BTreeMap<MemberId, JoinResponse> {
     let mut responses = BTreeMap::new();
     for peer in 0..cluster.world.processes.len() {
         let process = &mut cluster.world.processes[peer];

@@ -20,7 +20,7 @@ use quorate_model::{
     },
     versions::ContextMacKey,
 };
-use quorate_ring::{Member, NodeId, NodeUuid, Ring, RingDecodeError};
+use quorate_ring::{Member, MemberId, NodeUuid, Ring, RingDecodeError};
 use quorate_runtime::{
     effect::node_io::{HostStatus, MembersKnownAtStartup},
     message::Message,
@@ -46,7 +46,7 @@ pub enum Input {
     /// A client's request.
     Request(Box<Attempt>),
     /// A message from another node.
-    Message(NodeId, Box<Message>),
+    Message(MemberId, Box<Message>),
     /// The result of a store command that the disk has completed.
     Completion(Completion),
     /// The timer that the state machine asked for has fired.
@@ -82,11 +82,11 @@ pub struct Process {
     /// The member's name.
     pub name: String,
     /// The member's id, derived from its name.
-    pub id: NodeId,
+    pub id: MemberId,
     /// The address on which the node listens.
     pub address: String,
     /// Addresses of the other nodes, as this node knows them.
-    pub peer_addresses: BTreeMap<NodeId, String>,
+    pub peer_addresses: BTreeMap<MemberId, String>,
     /// The node's monotonic and wall clocks, which faults may set wrong.
     pub clock: Clock,
     /// The node's simulated disk, which survives crashes.
@@ -121,7 +121,7 @@ impl Process {
     #[must_use]
     pub fn new(name: String, clock: Clock, disk: Disk, rng: Rng) -> Self {
         Self {
-            id: NodeId::from_name(&name),
+            id: MemberId::from_name(&name),
             address: key_owners::KeyLayout::member(&name).address,
             peer_addresses: BTreeMap::new(),
             name,

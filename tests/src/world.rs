@@ -23,7 +23,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_model::gc_epoch::GcEpoch;
-use quorate_ring::{Member, NodeId, Ring};
+use quorate_ring::{Member, MemberId, Ring};
 use quorate_runtime::{
     effect::{node_io::NodeOutput, observability_event::Event as NodeEvent},
     message::{Message, Principal, Role, TrafficClass},
@@ -241,7 +241,7 @@ pub struct World {
     pub(crate) shard_rng: Rng,
     pub(crate) initial_ring: Arc<Ring>,
     pub(crate) members: Vec<Member>,
-    pub(crate) node_indexes: BTreeMap<NodeId, usize>,
+    pub(crate) node_indexes: BTreeMap<MemberId, usize>,
     principals: Vec<Principal>,
 }
 
@@ -598,7 +598,13 @@ impl World {
         }
     }
 
-    pub(crate) fn send(&mut self, from: usize, to: NodeId, class: TrafficClass, message: Message) {
+    pub(crate) fn send(
+        &mut self,
+        from: usize,
+        to: MemberId,
+        class: TrafficClass,
+        message: Message,
+    ) {
         let Some(&to) = self.node_indexes.get(&to) else {
             return;
         };
@@ -658,7 +664,7 @@ fn skew(rng: &mut Rng, options: &Options) -> i64 {
 }
 
 /// Returns the index of each node in the list.
-fn node_indexes(processes: &[Process]) -> BTreeMap<NodeId, usize> {
+fn node_indexes(processes: &[Process]) -> BTreeMap<MemberId, usize> {
     let ids = processes.iter().map(|process| process.id);
     ids.zip(0..).collect()
 }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use arc_swap::ArcSwap;
-use quorate_ring::{Member, NodeId, Ring, Token};
+use quorate_ring::{Member, MemberId, Ring, Token};
 use quorate_wire::GetReply;
 use smallvec::SmallVec;
 use tokio::time::Instant;
@@ -32,7 +32,7 @@ pub(crate) struct RoutingTable {
     epoch: u64,
     ring: Ring,
     site: String,
-    links: BTreeMap<NodeId, Arc<NodeLink>>,
+    links: BTreeMap<MemberId, Arc<NodeLink>>,
     /// Each bucket's replica count, as reported by reads under this ring. Other buckets are assumed to have
     /// the default count. If they have fewer replicas, a node that is not a replica forwards the request.
     replica_counts: ArcSwap<BTreeMap<String, u8>>,
@@ -100,7 +100,7 @@ impl RoutingTable {
 
     /// Returns the connection state of the ring member with this name.
     pub(crate) fn node_link_by_name(&self, name: &str) -> Option<&Arc<NodeLink>> {
-        self.links.get(&NodeId::from_name(name))
+        self.links.get(&MemberId::from_name(name))
     }
 
     pub(crate) fn member_node_links(&self) -> impl Iterator<Item = &Arc<NodeLink>> {
@@ -280,7 +280,7 @@ mod tests {
     fn member_with_new_address_gets_new_connection() {
         let old = RoutingTable::new(ring(3), DEFAULT_SITE_NAME, None);
         assert!(!old.is_outdated_by_ring(&ring(3)));
-        let n2 = NodeId::from_name("n2");
+        let n2 = MemberId::from_name("n2");
         let moved = ring(3).with_addresses(|node| (node == n2).then_some("127.0.0.1:99"));
         assert!(old.is_outdated_by_ring(&moved));
         let new = RoutingTable::new(moved, DEFAULT_SITE_NAME, Some(&old));

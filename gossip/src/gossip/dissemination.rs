@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use rand::RngExt as _;
 
 use super::{Event, Gossip, MemberEntry, Output, PROBE_INTERVALS_PER_SYNC_RETRY};
@@ -18,7 +18,7 @@ use crate::{
     time::Instant,
 };
 
-const NODE_ID_MAX: NodeId = NodeId::new(u64::MAX);
+const NODE_ID_MAX: MemberId = MemberId::new(u64::MAX);
 
 impl Gossip {
     /// Applies an update that a third member has relayed. A report that a recently active member is down only
@@ -91,7 +91,7 @@ impl Gossip {
         self.broadcasts.set_send_count(self.me.node, 0);
     }
 
-    pub(super) fn send(&mut self, to: NodeId, kind: MessageKind) {
+    pub(super) fn send(&mut self, to: MemberId, kind: MessageKind) {
         let mut updates = Vec::with_capacity(PIGGYBACKED_UPDATES_MAX);
         // Include the receiver's own row first if it says suspect or down, or describes a previous process.
         // Only the receiver can refute that row.
@@ -121,7 +121,7 @@ impl Gossip {
         self.send_with_updates(to, kind, updates);
     }
 
-    fn send_with_updates(&mut self, to: NodeId, kind: MessageKind, updates: Vec<MemberUpdate>) {
+    fn send_with_updates(&mut self, to: MemberId, kind: MessageKind, updates: Vec<MemberUpdate>) {
         let me = self.me;
         let message = Message { kind, me, updates };
         self.outputs.push_back(Output::Send { to, message });
@@ -150,24 +150,25 @@ impl Gossip {
     }
 
     /// Returns the last member of the sync range that starts at `first`, and the start of the next range.
-    fn sync_page_bounds(&self, first: NodeId) -> (NodeId, NodeId) {
+    fn sync_page_bounds(&self, first: MemberId) -> (MemberId, MemberId) {
         let mut rest = self.members.range(first..).skip(SYNC_UPDATES_MAX - 1);
         let last = rest.next().map(|(node, _)| *node);
         match (last, rest.next()) {
             (Some(last), Some((next, _))) => (last, *next),
-            _ => (NODE_ID_MAX, NodeId::new(0)),
+            _ => (NODE_ID_MAX, MemberId::new(0)),
         }
     }
 
     /// Responds to a range of a peer's membership table with the local rows that are newer.
     pub(super) fn on_membership_sync_push(
         &mut self,
-        from: NodeId,
-        first: NodeId,
-        last: NodeId,
+        from: MemberId,
+        first: MemberId,
+        last: MemberId,
         updates: &[MemberUpdate],
     ) {
-        let theirs: BTreeMap<NodeId, &MemberUpdate> = updates.iter().map(|u| (u.node, u)).collect();
+        let theirs: BTreeMap<MemberId, &MemberUpdate> =
+            updates.iter().map(|u| (u.node, u)).collect();
         let mut newer_updates = Vec::new();
         if first <= last {
             let rows = self.members.range(first..=last).map(|(_, row)| row.update);
@@ -205,7 +206,7 @@ mod tests {
 
     fn update(node: u64, state: MemberState) -> MemberUpdate {
         MemberUpdate {
-            node: NodeId::new(node),
+            node: MemberId::new(node),
             uuid: NodeUuid::new(node.into()),
             boot: 1,
             incarnation: 1,
@@ -220,15 +221,15 @@ mod tests {
             me: update(2, MemberState::Up),
             updates: vec![update(3, state)],
         };
-        gossip.handle_message(now, NodeId::new(2), message);
+        gossip.handle_message(now, MemberId::new(2), message);
     }
 
     #[test]
     fn gossip_does_not_mark_member_down_that_was_recently_heard_from() {
         let start = Instant::START;
         let process = (NodeUuid::new(1), 1);
-        let peers = [2, 3].map(NodeId::new);
-        let me = NodeId::new(1);
+        let peers = [2, 3].map(MemberId::new);
+        let me = MemberId::new(1);
         let mut gossip = Gossip::new(Config::for_lan(), me, process, peers, 1, start);
         report(&mut gossip, start, MemberState::Up);
         gossip.mark_alive(start, peers[1]);

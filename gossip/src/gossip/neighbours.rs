@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 
@@ -23,7 +23,7 @@ const PROBES_PER_NEIGHBOUR_ROTATION: u32 = 40;
 impl Gossip {
     /// True if this node probes the member regularly, even when there are no requests.
     #[must_use]
-    pub fn is_neighbour(&self, node: NodeId) -> bool {
+    pub fn is_neighbour(&self, node: MemberId) -> bool {
         self.is_full_mesh() || self.neighbours.contains(&node)
     }
 
@@ -46,12 +46,12 @@ impl Gossip {
         }
         let rows = self.members.iter();
         let live = rows.filter(|(_, row)| row.update.state != MemberState::Down);
-        let live: Vec<NodeId> = live.map(|(node, _)| *node).collect();
+        let live: Vec<MemberId> = live.map(|(node, _)| *node).collect();
         let mut neighbours = BTreeSet::new();
         for ring in 0..self.config.neighbour_rings {
             let own = neighbour_ring_position(ring, self.me.node);
             let ahead =
-                |node: &NodeId| (neighbour_ring_position(ring, *node).wrapping_sub(own), *node);
+                |node: &MemberId| (neighbour_ring_position(ring, *node).wrapping_sub(own), *node);
             let distances = live.iter().map(ahead);
             let adjacent = [distances.clone().min(), distances.max()];
             neighbours.extend(adjacent.into_iter().flatten().map(|(_, node)| node));
@@ -72,7 +72,7 @@ impl Gossip {
 
     /// Returns a live member of another site to ping, unless a cross-site round-trip time is already known.
     /// Until one is measured, timeouts and backoffs assume the latency of a single site.
-    fn cross_site_rtt_probe_target(&self, live: &[NodeId]) -> Option<NodeId> {
+    fn cross_site_rtt_probe_target(&self, live: &[MemberId]) -> Option<MemberId> {
         let remote = || live.iter().filter(|node| self.remote_site_members.contains(node));
         let is_unknown = remote().all(|node| self.members[node].rtt.min_recent_rtt().is_zero());
         // Choose relative to the rotating neighbour, so that an unreachable member is not chosen forever.
@@ -89,8 +89,8 @@ impl Gossip {
     pub(super) fn neighbours_in_state(
         &self,
         predicate: impl Fn(MemberState) -> bool,
-    ) -> Vec<NodeId> {
-        let mut nodes: Vec<NodeId> = if self.is_full_mesh() {
+    ) -> Vec<MemberId> {
+        let mut nodes: Vec<MemberId> = if self.is_full_mesh() {
             self.members.keys().copied().collect()
         } else {
             self.neighbours.iter().copied().collect()
@@ -101,7 +101,7 @@ impl Gossip {
 }
 
 /// Returns a member's position on one of the hash rings that determine neighbours.
-fn neighbour_ring_position(ring: usize, node: NodeId) -> u64 {
+fn neighbour_ring_position(ring: usize, node: MemberId) -> u64 {
     let salt = (ring as u64) << 48;
     Pcg64Mcg::seed_from_u64(node.get() ^ salt).random()
 }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use rand::{RngExt as _, seq::SliceRandom as _};
 
 use super::{Gossip, PendingProbe, RelayedPing};
@@ -19,7 +19,7 @@ use crate::{
 const RELAYED_PINGS_MAX: usize = 64;
 
 impl Gossip {
-    pub(super) fn start_probe(&mut self, now: Instant, target: NodeId) {
+    pub(super) fn start_probe(&mut self, now: Instant, target: MemberId) {
         self.sequence += 1;
         let sequence = self.sequence;
         if let Some(row) = self.members.get_mut(&target) {
@@ -63,9 +63,9 @@ impl Gossip {
     pub(super) fn on_indirect_ping_request(
         &mut self,
         now: Instant,
-        from: NodeId,
+        from: MemberId,
         sequence: u64,
-        target: NodeId,
+        target: MemberId,
     ) {
         if !self.members.contains_key(&target) || self.relays.len() >= RELAYED_PINGS_MAX {
             return;
@@ -131,7 +131,7 @@ impl Gossip {
         &mut self,
         now: Instant,
         probe: &PendingProbe,
-    ) -> Option<NodeId> {
+    ) -> Option<MemberId> {
         let target = probe.target;
         // If no other member was asked to ping the target, the fault may be ours. Count that as one
         // sign that this process is unhealthy.
@@ -198,7 +198,7 @@ impl Gossip {
 
     /// Chooses the next member to probe. Each pass covers all neighbours that are not down, in random
     /// order (SWIM, section 4.3). In some rounds a member that is down is probed instead.
-    pub(super) fn next_probe_target(&mut self) -> Option<NodeId> {
+    pub(super) fn next_probe_target(&mut self) -> Option<MemberId> {
         self.probe_round = self.probe_round.wrapping_add(1);
         if self.are_neighbours_stale || self.is_neighbour_rotation_due() {
             self.choose_neighbours();
@@ -225,7 +225,7 @@ impl Gossip {
         }
     }
 
-    fn choose_indirect_probers(&mut self, target: NodeId) -> Vec<NodeId> {
+    fn choose_indirect_probers(&mut self, target: MemberId) -> Vec<MemberId> {
         let mut up = self.neighbours_in_state(|state| state == MemberState::Up);
         up.retain(|node| *node != target);
         // Prefer local helpers. A nack from another site would arrive late, and degrade our health score.

@@ -31,7 +31,7 @@ use quorate_model::storage::{
     Write,
     cluster_state::{META_CONFIG_KEY, StoredClusterState, store_data_dir_version},
 };
-use quorate_ring::{ClusterConfig, ClusterVersion, NodeId, RingEpoch};
+use quorate_ring::{ClusterConfig, ClusterVersion, MemberId, RingEpoch};
 use quorate_runtime::{
     cluster::{Cluster, double_bootstrap::is_config_from_other_bootstrap},
     context::{Cx, Origin},
@@ -134,7 +134,7 @@ impl ConfigAgreement {
         &mut self,
         cx: &mut Cx<'_>,
         directory: &DirectoryTrustState,
-        from: NodeId,
+        from: MemberId,
         epoch: RingEpoch,
         ballot: Ballot,
         value: Option<Bytes>,
@@ -154,7 +154,7 @@ impl ConfigAgreement {
         &mut self,
         cx: &mut Cx<'_>,
         directory: &mut DirectoryTrustState,
-        from: NodeId,
+        from: MemberId,
         epoch: RingEpoch,
         ballot: Ballot,
         vote: Vote,
@@ -316,7 +316,7 @@ impl ConfigAgreement {
     pub(crate) fn raise_data_dir_format_version(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         id: RpcId,
         version: ClusterVersion,
     ) {

@@ -16,7 +16,7 @@ use quorate_dynamo::{
     },
 };
 use quorate_gossip::Instant;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::{Cx, Origin, RequestUrgency},
     message::{BucketId, ForwardRequest, Principal, RpcId},
@@ -255,7 +255,7 @@ pub(crate) fn begin_forwarded_write(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
     dedup: &mut ForwardDedup,
-    from: NodeId,
+    from: MemberId,
     request: ForwardRequest,
 ) {
     let ForwardRequest {
@@ -303,7 +303,7 @@ pub(crate) fn begin_forwarded_write(
 
 /// Rejects a forwarded write whose bucket name resolves here to another id than `bucket_id`. An old write
 /// must not enter a recreated or swapped bucket, and a new write must not be lost in the replaced one.
-fn reject_bucket_mismatch(cx: &mut Cx<'_>, from: NodeId, rpc: RpcId, bucket_id: BucketId) {
+fn reject_bucket_mismatch(cx: &mut Cx<'_>, from: MemberId, rpc: RpcId, bucket_id: BucketId) {
     if cx.cluster.catalogue.info(bucket_id).is_some() {
         // One of the two nodes has not yet adopted a swap of bucket generations.
         cx.send_config(from);

@@ -30,7 +30,7 @@ use std::collections::BTreeSet;
 
 use quorate_gossip::Instant;
 use quorate_model::storage::{Command, Completion, lost_range::LostTokenRange};
-use quorate_ring::{Member, NodeId};
+use quorate_ring::{Member, MemberId};
 use quorate_runtime::{
     cluster::{
         Cluster, buckets::CatalogueDecodeError, peer_health::PeerHealth,
@@ -148,7 +148,7 @@ impl Node {
     }
 
     /// Handles a message from another node. Messages from unknown and unadmitted nodes are ignored.
-    pub fn handle_message(&mut self, now: ClockReading, from: NodeId, message: Message) {
+    pub fn handle_message(&mut self, now: ClockReading, from: MemberId, message: Message) {
         self.shared.set_time(now);
         if !self.shared.cluster.is_known_node(from)
             || self.shared.cluster.is_unadmitted(from)
@@ -286,7 +286,7 @@ impl Node {
     }
 
     /// Lets a new cluster form without a response from the initial member `node`. Call it at startup.
-    pub fn bootstrap_without(&mut self, node: NodeId) {
+    pub fn bootstrap_without(&mut self, node: MemberId) {
         self.components.directory.bootstrap_without(&self.shared.cluster, node);
     }
 
@@ -316,7 +316,7 @@ impl Node {
     pub fn handle_join_response(
         &mut self,
         now: ClockReading,
-        from: NodeId,
+        from: MemberId,
         response: &JoinResponse,
     ) {
         self.shared.set_time(now);
@@ -334,7 +334,7 @@ impl Node {
     }
 
     /// Records that a process at `address` has connected as `peer`, and no other process responds as `peer`.
-    pub fn confirm_peer_address(&mut self, now: ClockReading, peer: NodeId, address: &str) {
+    pub fn confirm_peer_address(&mut self, now: ClockReading, peer: MemberId, address: &str) {
         self.shared.set_time(now);
         let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.override_cloned_node_address(out, peer, address);
@@ -372,7 +372,7 @@ impl Node {
     }
 
     /// Records whether the configuration of a node that has asked to join says `weight = 1`.
-    pub fn handle_stated_weight(&mut self, node: NodeId, is_stated: bool) {
+    pub fn handle_stated_weight(&mut self, node: MemberId, is_stated: bool) {
         self.shared.cluster.record_stated_weight(&mut self.shared.out, node, is_stated);
         self.components.drain_queues(&mut self.shared);
     }

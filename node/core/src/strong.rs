@@ -38,7 +38,7 @@ use quorate_model::{
     storage::RecordKey,
     versions::{Context, HlcTimestamp, VersionSet},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     cluster::{buckets::Bucket, key_owners::QuorumSiteScope, peer_health::transfer_time_allowance},
     context::Cx,
@@ -60,7 +60,7 @@ pub(crate) fn paxos_quorum(cx: &Cx<'_>, record_key: &RecordKey) -> Quorum {
 /// Returns the resend timer for a Paxos request to these acceptors.
 fn resend_timer(
     cx: &Cx<'_>,
-    acceptors: impl Iterator<Item = NodeId>,
+    acceptors: impl Iterator<Item = MemberId>,
     record_bytes: usize,
 ) -> ResendTimer {
     let reached = acceptors.filter(|node| cx.cluster.can_reach(*node));
@@ -76,14 +76,14 @@ fn check_quorum_reachable(cx: &Cx<'_>, record_key: &RecordKey) -> Result<(), Err
     else {
         return Ok(());
     };
-    let (up, down): (Vec<NodeId>, Vec<NodeId>) =
+    let (up, down): (Vec<MemberId>, Vec<MemberId>) =
         short.owners.iter().partition(|node| cx.cluster.can_reach(**node));
     let count = short.owners.len();
     let key = &record_key;
     let message = format!(
         "{} reaches {} of {count} replicas of key {key}, but a majority is needed \
          (unreachable: {})",
-        cx.cluster.node_name(cx.cluster.me),
+        cx.cluster.member_name(cx.cluster.me),
         up.len(),
         cx.cluster.node_names(down).join(", "),
     );

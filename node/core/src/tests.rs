@@ -27,9 +27,9 @@ use quorate_model::{
     storage::{Table, gc_epochs::slot_of_token},
     versions::fixtures::{dot_allocator, put},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
-    fixtures::{encoded_record, node_id, record_key, ring_for, stable_config},
+    fixtures::{encoded_record, member_id, record_key, ring_for, stable_config},
     message::{
         Message, ReplicaKeyState, RpcId, WriteAck,
         fetch_record::{Fetch, FetchReply},
@@ -43,7 +43,7 @@ use crate::node::fixture::Fixture;
 
 /// Takes the `Fetch` requests that the node has sent, except those that only measure the latency of
 /// a replica.
-pub(crate) fn take_fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
+pub(crate) fn take_fetches(fixture: &mut Fixture) -> Vec<(MemberId, RpcId)> {
     fixture.take_sent_messages(|message| match message {
         Message::Fetch { id, request: Fetch { digest_threshold, .. }, .. }
             if *digest_threshold != Some(0) =>
@@ -81,7 +81,7 @@ pub(crate) fn respond_to_fetches(fixture: &mut Fixture) -> usize {
 }
 
 /// Takes the writes that the node has forwarded.
-pub(crate) fn take_forwards(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, WriteRequest))> {
+pub(crate) fn take_forwards(fixture: &mut Fixture) -> Vec<(MemberId, (RpcId, WriteRequest))> {
     fixture.take_sent_messages(|message| match message {
         Message::Forward(forward) => Some((forward.id, forward.write.clone())),
         _ => None,
@@ -89,7 +89,7 @@ pub(crate) fn take_forwards(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, Write
 }
 
 /// Takes the hints that the node has sent, each with the replica that it is for.
-pub(crate) fn take_hints(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, NodeId))> {
+pub(crate) fn take_hints(fixture: &mut Fixture) -> Vec<(MemberId, (RpcId, MemberId))> {
     fixture.take_sent_messages(|message| match message {
         Message::Hint { id, body: HintMessage::Store { owner, .. } } => Some((*id, *owner)),
         _ => None,
@@ -106,7 +106,7 @@ pub(crate) fn with_options(mode: &str, options: BucketOptions) -> Fixture {
     let mut fixture = Fixture::new(3);
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
     let options = BucketOptions { mode: Some(mode.parse().unwrap()), ..options };
-    catalogue.create(node_id(2), mode, &options, &ring_for(3)).unwrap();
+    catalogue.create(member_id(2), mode, &options, &ring_for(3)).unwrap();
     let buckets = catalogue.to_bytes().into();
     fixture.adopt_config(&fixture.config().with_buckets(buckets, String::new()));
     fixture
@@ -125,7 +125,7 @@ pub(crate) fn raise_gc_epoch(fixture: &mut Fixture, key: &str, further: u8) {
 pub(crate) fn stop_other_owners(fixture: &mut Fixture, key: &str) {
     let cluster = &fixture.node.shared.cluster;
     let owners = cluster.owners(&record_key(cluster, key));
-    for owner in owners.into_iter().filter(|owner| *owner != node_id(1)) {
+    for owner in owners.into_iter().filter(|owner| *owner != member_id(1)) {
         fixture.stop_peer(owner);
     }
 }
@@ -235,7 +235,7 @@ fn departed_fallback_gets_no_second_hint() {
     let (fallback, (first, slow)) = take_hints(&mut fixture)[0];
     fixture.ack_durable(fallback, first);
     fixture.ack_durable(slow, first);
-    let others: Vec<usize> = (1..=4).filter(|other| node_id(*other) != fallback).collect();
+    let others: Vec<usize> = (1..=4).filter(|other| member_id(*other) != fallback).collect();
     fixture.adopt_config(&stable_config(&fixture.config(), &others));
     fixture.advance_ms(5_000);
     assert_eq!(take_hints(&mut fixture), []);
@@ -315,7 +315,7 @@ fn get_response_includes_n_only_if_it_exceeds_default() {
         let mut fixture = Fixture::new(3);
         let options = BucketOptions { n: Some(n), ..BucketOptions::default() };
         let catalogue = &mut fixture.node.shared.cluster.catalogue;
-        catalogue.create(node_id(2), "wide", &options, &ring_for(n)).unwrap();
+        catalogue.create(member_id(2), "wide", &options, &ring_for(n)).unwrap();
         let get = fixture.request(Request::Get(GetRequest {
             bucket: "wide".to_owned(),
             key: "k".into(),

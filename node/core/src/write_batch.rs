@@ -26,7 +26,7 @@ use quorate_model::{
     storage::RecordKey,
     versions::{Dot, VersionSet, counter::IncrementAckState},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     cluster::key_owners::QuorumSiteScope,
     context::{Cx, Origin},
@@ -154,7 +154,7 @@ struct WriteBatchOp {
     /// The batch's writes, sorted by record key.
     entries: Vec<BatchEntry>,
     /// For each replica, the indexes of the entries that the current phase concerns.
-    entries_by_node: LiteMap<NodeId, Vec<usize>>,
+    entries_by_node: LiteMap<MemberId, Vec<usize>>,
     phase: BatchPhase,
     lookups: ScatterGather<FindAbsentKeys, ()>,
     copies: ScatterGather<Handoff, ()>,
@@ -227,7 +227,7 @@ pub(crate) fn abort_all_batches(cx: &mut Cx<'_>, operations: &mut Operations) {
 
 /// Makes all batches stop counting the local copies that may be lost.
 pub(crate) fn stop_counting_lost_copies(
-    me: NodeId,
+    me: MemberId,
     operations: &mut Operations,
     is_lost: impl Fn(&RecordKey) -> bool,
 ) {
@@ -246,7 +246,7 @@ pub(crate) fn on_peers_lost(cx: &mut Cx<'_>, operations: &mut Operations) {
     operations.for_each_of_type(cx, WriteBatchOp::advance_if_phase_complete);
 }
 
-fn entries_by_node(entries: &[BatchEntry]) -> LiteMap<NodeId, Vec<usize>> {
+fn entries_by_node(entries: &[BatchEntry]) -> LiteMap<MemberId, Vec<usize>> {
     let mut entries_by_node: LiteMap<_, Vec<_>> = LiteMap::new();
     for (index, entry) in entries.iter().enumerate().filter(|(_, entry)| !entry.is_skipped) {
         for node in entry.quorum.voters() {
@@ -426,7 +426,7 @@ impl WriteBatchOp {
             }
         }
         let replicas =
-            self.entries_by_node.keys().map(|node| cx.cluster.node_name(*node)).collect();
+            self.entries_by_node.keys().map(|node| cx.cluster.member_name(*node)).collect();
         cx.finish_with_response(
             self.origin,
             Response::WriteBatch(WriteBatchReply { outcomes, replicas }),

@@ -42,7 +42,7 @@ use std::{
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_model::storage::{IoId, RecordKey, ScanResult};
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     cluster::Cluster,
     context::Cx,
@@ -119,7 +119,7 @@ pub struct AntiEntropy {
     repair_seq: u64,
     /// The number of keys known to differ from a peer. Also the peer whose last successful
     /// comparison is the oldest, and the time of that comparison.
-    repair_backlog: (u64, Option<(NodeId, Instant)>),
+    repair_backlog: (u64, Option<(MemberId, Instant)>),
 }
 
 impl AntiEntropy {
@@ -285,7 +285,7 @@ impl AntiEntropy {
 
     /// Returns the usual time between two comparisons of a pair.
     fn comparison_interval(&self, cx: &Cx<'_>) -> Duration {
-        let partners: BTreeSet<NodeId> = self.pairs.keys().map(|(peer, _)| *peer).collect();
+        let partners: BTreeSet<MemberId> = self.pairs.keys().map(|(peer, _)| *peer).collect();
         let partners = u32::try_from(partners.len()).unwrap_or(u32::MAX);
         cx.limits.anti_entropy_interval * partners.max(SYNC_PEERS_PER_INTERVAL_MAX)
             / SYNC_PEERS_PER_INTERVAL_MAX
@@ -336,7 +336,7 @@ impl AntiEntropy {
     }
 
     /// Handles a peer's anti-entropy request or response.
-    pub fn on_message(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, message: TreeMessage) {
+    pub fn on_message(&mut self, cx: &mut Cx<'_>, from: MemberId, id: RpcId, message: TreeMessage) {
         self.refresh_sync_peers(cx);
         match message {
             TreeMessage::CompareHashes { .. } => self.on_hash_request(cx, from, id, &message),
@@ -453,7 +453,7 @@ impl AntiEntropy {
 
     /// Schedules the Merkle tree comparisons with a peer earlier, because it was down and may have
     /// missed writes.
-    pub fn on_peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId) {
+    pub fn on_peer_up(&mut self, cx: &mut Cx<'_>, peer: MemberId) {
         for (_, pair) in self.pairs.iter_mut().filter(|((node, _), _)| *node == peer) {
             let soon = cx.now.mono + cx.jitter(Duration::from_secs(1));
             pair.next_session_at = pair.next_session_at.min(soon);
@@ -520,7 +520,7 @@ impl AntiEntropy {
 
     /// The number of keys known to differ from a peer. Also the peer whose last successful
     /// comparison is the oldest, and the time of that comparison.
-    pub fn repair_backlog(&self) -> (u64, Option<(NodeId, Instant)>) {
+    pub fn repair_backlog(&self) -> (u64, Option<(MemberId, Instant)>) {
         self.repair_backlog
     }
 

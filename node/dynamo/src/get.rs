@@ -34,7 +34,7 @@ mod timers;
 
 use quorate_gossip::Instant;
 use quorate_model::{quorum::Threshold, storage::RecordKey, versions::VersionSet};
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     cluster::key_owners::QuorumSiteScope,
     context::Cx,
@@ -101,7 +101,7 @@ impl ReadOp {
     }
 
     /// Passes the response of a replica or a fallback to the current phase.
-    fn on_response(&mut self, cx: &mut Cx<'_>, node: NodeId, result: FetchResult) -> StepOutcome {
+    fn on_response(&mut self, cx: &mut Cx<'_>, node: MemberId, result: FetchResult) -> StepOutcome {
         let read = &mut self.coordinator;
         if let Err(error) = read.record_response(cx, node, result) {
             return read.finish(cx, Err(error));

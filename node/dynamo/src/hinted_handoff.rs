@@ -28,7 +28,7 @@ use quorate_model::{
     key::store_key_successor,
     storage::{Command, RecordKey, ScanBounds, ScanResult, Table},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     cluster::Cluster,
     context::Cx,
@@ -71,10 +71,10 @@ pub struct HintedHandoff {
     is_scanning: bool,
     /// The store key at which the next page of stored hints begins.
     next_scan_key: Bytes,
-    destinations: LiteMap<NodeId, ReplicaDeliveryState>,
-    batches: BTreeMap<OpHandle, NodeId>,
+    destinations: LiteMap<MemberId, ReplicaDeliveryState>,
+    batches: BTreeMap<OpHandle, MemberId>,
     /// The replica that was sent the last batch.
-    last_owner: Option<NodeId>,
+    last_owner: Option<MemberId>,
     paused_until: Instant,
     next_tick: Instant,
     lookups: HintLookups,
@@ -92,7 +92,7 @@ impl HintedHandoff {
         if !cx.replica.hint_index().has_indexed_all_hints() {
             self.scan_next_hint_page(cx);
         }
-        let hinted: BTreeSet<NodeId> = cx.replica.hint_index().hint_target_nodes().collect();
+        let hinted: BTreeSet<MemberId> = cx.replica.hint_index().hint_target_nodes().collect();
         self.destinations.retain(|owner, _| hinted.contains(owner));
         if hinted.is_empty() && cx.replica.hint_index().has_indexed_all_hints() {
             self.next_tick = now + IDLE_INTERVAL;
@@ -105,7 +105,7 @@ impl HintedHandoff {
     }
 
     /// Starts a batch for the next of these replicas, in round-robin order, that is ready for one.
-    fn start_next_batch(&mut self, cx: &mut Cx<'_>, mut owners: Vec<NodeId>) {
+    fn start_next_batch(&mut self, cx: &mut Cx<'_>, mut owners: Vec<MemberId>) {
         let now = cx.now.mono;
         let skips_max =
             (UNDELIVERABLE_SKIPS_MAX / owners.len().max(1)).max(SKIP_BUDGET_PER_REPLICA_MIN);
@@ -206,7 +206,7 @@ impl HintedHandoff {
     }
 
     /// Resets the backoff for a replica that is up again, so that its hints are delivered soon.
-    pub fn on_peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId) {
+    pub fn on_peer_up(&mut self, cx: &mut Cx<'_>, peer: MemberId) {
         if let Some(destination) = self.destinations.get_mut(&peer) {
             destination.idle_until = cx.now.mono;
             destination.backoff.reset();
@@ -255,7 +255,7 @@ impl HintedHandoff {
         &self,
         cluster: &Cluster,
         replica: &Replica,
-    ) -> Vec<(NodeId, HintTotals)> {
+    ) -> Vec<(MemberId, HintTotals)> {
         let all_totals = replica.hint_index().totals_by_owner();
         all_totals
             .map(|totals| (totals.owner, self.hint_totals_for_owner(cluster, totals)))
@@ -268,7 +268,7 @@ impl HintedHandoff {
         let down =
             cluster.config.member(totals.owner).is_some() && !cluster.can_reach(totals.owner);
         let last_error = match destination {
-            _ if down => format!("{} is down", cluster.node_name(totals.owner)),
+            _ if down => format!("{} is down", cluster.member_name(totals.owner)),
             Some(destination) => destination.last_error.clone(),
             None => String::new(),
         };
@@ -335,7 +335,7 @@ impl ReplicaDeliveryState {
     fn choose_next_hints(
         &mut self,
         cx: &Cx<'_>,
-        owner: NodeId,
+        owner: MemberId,
         skips_max: usize,
     ) -> Vec<RecordKey> {
         let records_max = self.window.records_per_batch_max(cx.limits);
@@ -365,14 +365,14 @@ impl ReplicaDeliveryState {
             last = Some(record_key.clone());
         }
         if let Some(down) = blocked {
-            self.last_error = format!("{} is down", cx.cluster.node_name(down));
+            self.last_error = format!("{} is down", cx.cluster.member_name(down));
         }
         chosen
     }
 
     /// Delays the next batch, and records the error for the status output.
-    fn back_off(&mut self, cx: &mut Cx<'_>, node: NodeId, problem: &str) {
-        self.last_error = format!("{} {problem}", cx.cluster.node_name(node));
+    fn back_off(&mut self, cx: &mut Cx<'_>, node: MemberId, problem: &str) {
+        self.last_error = format!("{} {problem}", cx.cluster.member_name(node));
         let now = cx.now.mono;
         if self.backoff.is_due(now) {
             let pause = self.backoff.current_pause();

@@ -27,7 +27,7 @@ pub mod timestamp_and_expiry;
 
 use bytes::Bytes;
 use quorate_model::storage::RecordKey;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::{Cx, Origin},
     effect::{internal_message::LocalWorkResult, observability_event::Event},
@@ -365,7 +365,7 @@ impl Operation for WriteOp {
 }
 
 /// Makes all writes stop counting the copy of this node, `me`, because its records are quarantined.
-pub fn stop_counting_local_acks(operations: &mut Operations, me: NodeId) {
+pub fn stop_counting_local_acks(operations: &mut Operations, me: MemberId) {
     for handle in operations.handles_of_type::<WriteOp>() {
         if let Some(write) = operations.get::<WriteOp>(handle)
             && let WritePhase::Replicating(replication, _) = &mut write.phase
@@ -397,7 +397,7 @@ pub fn replace_lost_local_copies(
 }
 
 /// True if a write may still store a record on this node, `me`, although the node does not own it.
-pub fn has_pending_unowned_write(operations: &mut Operations, me: NodeId) -> bool {
+pub fn has_pending_unowned_write(operations: &mut Operations, me: MemberId) -> bool {
     operations.handles_of_type::<WriteOp>().into_iter().any(|handle| {
         let write = operations.get::<WriteOp>(handle);
         write.is_some_and(|write| !write.coordinator.quorum.has_voter(me))

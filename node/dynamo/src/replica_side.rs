@@ -11,7 +11,7 @@ use quorate_model::{
     gc_epoch::GcEpoch,
     storage::{RecordKey, format},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::Cx,
     effect::{
@@ -30,7 +30,7 @@ use quorate_wire::Limit;
 
 /// Starts to read this node's record of a key for a coordinator on another node. Responds immediately if the
 /// coordinator has named a hash that this node remembers.
-pub fn on_fetch(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: &Fetch) {
+pub fn on_fetch(cx: &mut Cx<'_>, from: MemberId, id: RpcId, request: &Fetch) {
     if let Some(hash) = request.cached_hash
         && let Some(message) = cx.replica.confirm_hash(id, &request.key, hash)
     {
@@ -48,7 +48,7 @@ pub fn on_fetch(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: &Fetch) {
 /// Merges a record or a delta that another node has sent.
 pub fn merge_from_peer(
     cx: &mut Cx<'_>,
-    from: NodeId,
+    from: MemberId,
     id: RpcId,
     key: &RecordKey,
     record: Bytes,
@@ -72,7 +72,7 @@ pub fn merge_from_peer(
 /// Tells a peer whether the local replica has stored or rejected the record that the peer sent.
 pub fn send_write_ack(
     cx: &mut Cx<'_>,
-    node: NodeId,
+    node: MemberId,
     id: RpcId,
     record_key: &RecordKey,
     done: JobResult,
@@ -110,7 +110,7 @@ pub fn send_write_ack(
 
 /// Starts to read this node's latest record, for a replica that lacks the base of a delta. It must be the
 /// latest, because on a busy key the following deltas build on it.
-pub fn on_missing_delta_base(cx: &mut Cx<'_>, from: NodeId, id: RpcId, key: &RecordKey) {
+pub fn on_missing_delta_base(cx: &mut Cx<'_>, from: MemberId, id: RpcId, key: &RecordKey) {
     cx.submit_job_for_requester(JobRequester::LaggingPeer(from, id), key, Job::ReadLatest);
 }
 
@@ -118,7 +118,7 @@ pub fn on_missing_delta_base(cx: &mut Cx<'_>, from: NodeId, id: RpcId, key: &Rec
 pub fn send_whole_record(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
-    node: NodeId,
+    node: MemberId,
     id: RpcId,
     record_key: &RecordKey,
     done: &JobResult,
@@ -162,7 +162,7 @@ pub fn repair_lagging_replica(cx: &mut Cx<'_>, record_key: &RecordKey, missing: 
 /// Sends this node's copy of a record in response to a peer's `Fetch`.
 pub fn respond_to_fetch(
     cx: &mut Cx<'_>,
-    node: NodeId,
+    node: MemberId,
     id: RpcId,
     options: ReadReplyOptions,
     record_key: &RecordKey,
@@ -190,7 +190,7 @@ pub fn respond_to_fetch(
 pub fn resend_after_stale_epoch(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
-    from: NodeId,
+    from: MemberId,
     id: RpcId,
 ) {
     let rpc_timeout = cx.rpc_timeout(from);

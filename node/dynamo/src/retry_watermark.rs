@@ -21,7 +21,7 @@ use std::{mem, time::Duration};
 use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_model::format_gate::RETRY_WATERMARK;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     cluster::{Cluster, is_ring_member},
     context::Cx,
@@ -36,7 +36,7 @@ pub struct WatermarkTracker {
     /// The last time at which the replicas may have begun to diverge. `None` once they were compared again.
     diverged_at: Option<Instant>,
     /// The members' own watermarks, if this node collects them.
-    reported_ms: LiteMap<NodeId, u64>,
+    reported_ms: LiteMap<MemberId, u64>,
 }
 
 impl WatermarkTracker {
@@ -76,7 +76,7 @@ impl WatermarkTracker {
     }
 
     /// Handles a peer's report, or the response to this node's.
-    pub fn on_message(&mut self, cx: &mut Cx<'_>, from: NodeId, message: WatermarkMessage) {
+    pub fn on_message(&mut self, cx: &mut Cx<'_>, from: MemberId, message: WatermarkMessage) {
         match message {
             WatermarkMessage::Own(own_ms) => {
                 // A reordered or lower report is harmless, because the cluster's watermark only rises.
@@ -104,7 +104,7 @@ impl WatermarkTracker {
     }
 
     /// Returns the lowest watermark of `members`, and forgets the reports of other nodes.
-    fn lowest_ms(&mut self, me: NodeId, members: &[NodeId]) -> u64 {
+    fn lowest_ms(&mut self, me: MemberId, members: &[MemberId]) -> u64 {
         self.reported_ms.insert(me, self.own_ms);
         self.reported_ms.retain(|node, _| members.contains(node));
         let reported = members.iter().map(|node| self.reported_ms.get(node).copied().unwrap_or(0));
@@ -143,7 +143,7 @@ impl WatermarkStatus {
 
 #[cfg(test)]
 mod tests {
-    use quorate_runtime::fixtures::node_id;
+    use quorate_runtime::fixtures::member_id;
 
     use super::*;
 
@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn silent_member_holds_watermark_until_it_is_removed() {
-        let members = [1, 2, 3].map(node_id);
+        let members = [1, 2, 3].map(member_id);
         let mut watermark = WatermarkTracker::new(at(0));
         watermark.own_ms = 90;
         watermark.reported_ms.insert(members[1], 80);

@@ -6,7 +6,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_wire::record_name;
 use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 
@@ -88,7 +88,7 @@ impl RecordKey {
     /// Returns the key in the `Hints` table of this record's hint for `owner`. All hints for one owner
     /// are adjacent, ordered by token.
     #[must_use]
-    pub fn hint_store_key(&self, owner: NodeId) -> Bytes {
+    pub fn hint_store_key(&self, owner: MemberId) -> Bytes {
         self.prefixed_store_key(&owner.get().to_be_bytes())
     }
 
@@ -116,10 +116,10 @@ impl RecordKey {
 
     /// Reverses [`hint_store_key`](Self::hint_store_key), and also returns the hint's owner.
     #[must_use]
-    pub fn parse_hint_store_key(store_key: &Bytes) -> Option<(NodeId, Self)> {
+    pub fn parse_hint_store_key(store_key: &Bytes) -> Option<(MemberId, Self)> {
         let (owner, rest) = store_key.split_first_chunk()?;
         let key = Self::parse_store_key(&store_key.slice_ref(rest))?;
-        Some((NodeId::new(u64::from_be_bytes(*owner)), key))
+        Some((MemberId::new(u64::from_be_bytes(*owner)), key))
     }
 
     /// Copies the key bytes, so that the result does not pin a larger buffer such as a scan result.
@@ -183,7 +183,7 @@ mod tests {
         assert_eq!(RecordKey::parse_store_key(&low.store_key().slice(..15)), None);
         for key in [low, high] {
             assert_eq!(RecordKey::parse_store_key(&key.store_key()), Some(key.clone()));
-            let owner = NodeId::new(7);
+            let owner = MemberId::new(7);
             assert_eq!(
                 RecordKey::parse_hint_store_key(&key.hint_store_key(owner)),
                 Some((owner, key))
@@ -209,6 +209,6 @@ mod tests {
     fn hint_store_key_matches_golden_bytes() {
         let key = RecordKey::new(2, BucketId(3), "milk".into());
         let golden = b"\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03milk";
-        assert_eq!(key.hint_store_key(NodeId::new(1))[..], *golden);
+        assert_eq!(key.hint_store_key(MemberId::new(1))[..], *golden);
     }
 }

@@ -12,7 +12,7 @@
 
 mod threshold;
 
-use quorate_ring::{KeyOwnersInSite, NodeId, Partition, Placement, Ring};
+use quorate_ring::{KeyOwnersInSite, MemberId, Partition, Placement, Ring};
 use quorate_wire::BucketInfo;
 use smallvec::SmallVec;
 
@@ -20,7 +20,7 @@ pub use self::threshold::{InheritedFromBucketFlags, QuorumSettings, Threshold};
 use crate::versions::mode;
 
 /// A short list of nodes, such as the owners of a key.
-pub type Nodes = SmallVec<NodeId, 4>;
+pub type Nodes = SmallVec<MemberId, 4>;
 
 /// The owners of a key, and how many of them must agree.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,8 +42,8 @@ impl Quorum {
     /// Returns `None` if the quorum is met, and otherwise what it lacks.
     pub fn shortfall_with_fallbacks<'s>(
         &self,
-        agreed: impl Fn(NodeId) -> bool,
-        usable_fallbacks: impl Fn(&[NodeId]) -> SloppyFallbacks<'s>,
+        agreed: impl Fn(MemberId) -> bool,
+        usable_fallbacks: impl Fn(&[MemberId]) -> SloppyFallbacks<'s>,
     ) -> Option<VoteShortfall<'_>> {
         self.voter_groups().find_map(|(threshold, owners)| {
             let n = owners.len();
@@ -68,7 +68,7 @@ impl Quorum {
     #[must_use]
     pub fn shortfall(
         &self,
-        agreed: impl Fn(NodeId) -> bool,
+        agreed: impl Fn(MemberId) -> bool,
         usable_fallbacks: SloppyFallbacks<'_>,
     ) -> Option<VoteShortfall<'_>> {
         self.shortfall_with_fallbacks(agreed, |_| usable_fallbacks)
@@ -76,7 +76,7 @@ impl Quorum {
 
     /// True if enough owners have agreed, without any fallback.
     #[must_use]
-    pub fn is_met(&self, agreed: impl Fn(NodeId) -> bool) -> bool {
+    pub fn is_met(&self, agreed: impl Fn(MemberId) -> bool) -> bool {
         self.is_met_with_fallbacks(agreed, SloppyFallbacks::NONE)
     }
 
@@ -84,7 +84,7 @@ impl Quorum {
     #[must_use]
     pub fn is_met_with_fallbacks(
         &self,
-        agreed: impl Fn(NodeId) -> bool,
+        agreed: impl Fn(MemberId) -> bool,
         usable_fallbacks: SloppyFallbacks<'_>,
     ) -> bool {
         self.shortfall(agreed, usable_fallbacks).is_none()
@@ -92,12 +92,12 @@ impl Quorum {
 
     /// True if the owners that have not failed are still enough.
     #[must_use]
-    pub fn can_be_met(&self, failed: impl Fn(NodeId) -> bool) -> bool {
+    pub fn can_be_met(&self, failed: impl Fn(MemberId) -> bool) -> bool {
         self.is_met(|node| !failed(node))
     }
 
     /// True if the owners that have agreed satisfy PR or PW.
-    pub fn has_enough_primaries(&self, agreed: impl Fn(NodeId) -> bool) -> bool {
+    pub fn has_enough_primaries(&self, agreed: impl Fn(MemberId) -> bool) -> bool {
         self.voter_groups().all(|(threshold, owners)| {
             count_votes(owners, &agreed) >= threshold.primary_votes_needed(owners.len())
         })
@@ -105,8 +105,8 @@ impl Quorum {
 
     /// True if a hint on `fallback` can count in place of `owner`. While the number of shards changes, a
     /// fallback of one ring may be on the same machine as an owner in the other.
-    pub fn fallback_counts_for_owner(&self, fallback: NodeId, owner: NodeId) -> bool {
-        self.has_voter(owner) && !self.voters().any(|voter| voter.shares_machine_with(fallback))
+    pub fn fallback_counts_for_owner(&self, fallback: MemberId, owner: MemberId) -> bool {
+        self.has_voter(owner) && !self.voters().any(|voter| voter.shares_node_with(fallback))
     }
 
     /// Returns the quorum among all owners of a partition, whatever their sites.
@@ -158,13 +158,13 @@ impl Quorum {
 
     /// Returns the quorum that needs every one of these nodes.
     #[must_use]
-    pub fn requiring_all(nodes: impl IntoIterator<Item = NodeId>) -> Self {
+    pub fn requiring_all(nodes: impl IntoIterator<Item = MemberId>) -> Self {
         Self::from_voter_groups(Threshold::All, [(&Nodes::from_iter(nodes)[..], 0)])
     }
 
     fn from_voter_groups<'a>(
         threshold: Threshold,
-        all: impl IntoIterator<Item = (&'a [NodeId], u8)>,
+        all: impl IntoIterator<Item = (&'a [MemberId], u8)>,
     ) -> Self {
         let mut owners = Nodes::new();
         let mut groups = SmallVec::new();
@@ -221,12 +221,12 @@ impl Quorum {
 
     /// Returns the key's owners in order of preference; during a ring change, those that serve reads.
     #[must_use]
-    pub fn owners(&self) -> &[NodeId] {
+    pub fn owners(&self) -> &[MemberId] {
         &self.owners
     }
 
     /// Returns the key's owners, each once. During a ring change, these are the old and the new owners.
-    pub fn voters(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub fn voters(&self) -> impl Iterator<Item = MemberId> + '_ {
         let second = self.joint_owners.iter();
         let only_second = second.filter(|node| !self.owners.contains(node));
         self.owners.iter().chain(only_second).copied()
@@ -234,7 +234,7 @@ impl Quorum {
 
     /// True if `node` is an owner of the key; during a ring change, an old or a new owner.
     #[must_use]
-    pub fn has_voter(&self, node: NodeId) -> bool {
+    pub fn has_voter(&self, node: MemberId) -> bool {
         self.owners.contains(&node) || self.joint_owners.contains(&node)
     }
 
@@ -269,15 +269,18 @@ impl Quorum {
     }
 
     /// Returns the key's owners that have not agreed; during a ring change, both old and new owners.
-    pub fn missing_voters(&self, agreed: impl Fn(NodeId) -> bool) -> impl Iterator<Item = NodeId> {
+    pub fn missing_voters(
+        &self,
+        agreed: impl Fn(MemberId) -> bool,
+    ) -> impl Iterator<Item = MemberId> {
         self.voters().filter(move |node| !agreed(*node))
     }
 
     /// Returns how many more votes the quorum needs. During a ring change, that is the larger of
     /// the numbers for the old and the new ring.
     #[must_use]
-    pub fn votes_missing(&self, agreed: impl Fn(NodeId) -> bool) -> usize {
-        let lacks = |threshold: Threshold, group: &[NodeId]| {
+    pub fn votes_missing(&self, agreed: impl Fn(MemberId) -> bool) -> usize {
+        let lacks = |threshold: Threshold, group: &[MemberId]| {
             let needed = threshold.votes_needed(group.len());
             needed.saturating_sub(count_votes(group, &agreed))
         };
@@ -287,8 +290,8 @@ impl Quorum {
     /// Returns how many votes fallbacks must supply if only the `usable` owners vote. A fallback
     /// never supplies the vote of a required primary.
     #[must_use]
-    pub fn fallbacks_needed(&self, usable: impl Fn(NodeId) -> bool) -> usize {
-        let needed = |threshold: Threshold, group: &[NodeId]| {
+    pub fn fallbacks_needed(&self, usable: impl Fn(MemberId) -> bool) -> usize {
+        let needed = |threshold: Threshold, group: &[MemberId]| {
             let of_owners =
                 count_votes(group, &usable).max(threshold.primary_votes_needed(group.len()));
             threshold.votes_needed(group.len()).saturating_sub(of_owners)
@@ -299,7 +302,7 @@ impl Quorum {
     /// Returns how many of the key's owners have agreed, not counting fallbacks. That is the lowest count
     /// among the sites and rings, but ignores those whose owners have all agreed.
     #[must_use]
-    pub fn count_primary_votes(&self, agreed: impl Fn(NodeId) -> bool) -> usize {
+    pub fn count_primary_votes(&self, agreed: impl Fn(MemberId) -> bool) -> usize {
         let incomplete = self.voter_groups().filter_map(|(_, group)| {
             Some(count_votes(group, &agreed)).filter(|agreed| *agreed < group.len())
         });
@@ -318,12 +321,12 @@ impl Quorum {
     }
 
     /// Returns the owners in each site and ring, with the threshold that they must reach by themselves.
-    fn voter_groups(&self) -> impl Iterator<Item = (Threshold, &[NodeId])> {
+    fn voter_groups(&self) -> impl Iterator<Item = (Threshold, &[MemberId])> {
         self.groups.iter().map(|group| self.threshold_and_owners(*group))
     }
 
     #[inline]
-    fn threshold_and_owners(&self, group: SiteVoterGroup) -> (Threshold, &[NodeId]) {
+    fn threshold_and_owners(&self, group: SiteVoterGroup) -> (Threshold, &[MemberId]) {
         let (threshold, nodes) = if group.in_other_ring {
             (self.joint_threshold, &self.joint_owners)
         } else {
@@ -340,7 +343,7 @@ impl Quorum {
     fn sum_over_sites(
         &self,
         in_other_ring: bool,
-        number: impl Fn(Threshold, &[NodeId]) -> usize,
+        number: impl Fn(Threshold, &[MemberId]) -> usize,
     ) -> usize {
         let of_ring = self.groups.iter().filter(|group| group.in_other_ring == in_other_ring);
         let groups = of_ring.map(|group| self.threshold_and_owners(*group));
@@ -353,9 +356,9 @@ impl Quorum {
 #[derive(Clone, Copy, Debug)]
 pub enum SloppyFallbacks<'a> {
     /// The owners in whose place a fallback has agreed.
-    Replacing(&'a [NodeId]),
+    Replacing(&'a [MemberId]),
     /// Fallbacks, each of which can take the place of any one owner.
-    Spare(&'a [NodeId]),
+    Spare(&'a [MemberId]),
 }
 
 impl SloppyFallbacks<'_> {
@@ -367,7 +370,7 @@ impl SloppyFallbacks<'_> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VoteShortfall<'a> {
     /// The key's owners in the ring (old or new, during a ring change) whose quorum is not met.
-    pub owners: &'a [NodeId],
+    pub owners: &'a [MemberId],
     /// The number of votes needed from the key's owners in the ring whose quorum is not met.
     pub needed: usize,
     /// True if `needed` is the PR or PW threshold, which only the owners themselves can meet, not fallbacks.
@@ -385,7 +388,7 @@ struct SiteVoterGroup {
     replicas: u8,
 }
 
-fn count_votes(group: &[NodeId], agreed: impl Fn(NodeId) -> bool) -> usize {
+fn count_votes(group: &[MemberId], agreed: impl Fn(MemberId) -> bool) -> usize {
     group.iter().filter(|node| agreed(**node)).count()
 }
 

@@ -19,7 +19,7 @@ use quorate_model::{
     },
     versions::ContextMacKey,
 };
-use quorate_ring::{ClusterConfig, ClusterVersion, Member, NodeId, NodeUuid, Phase, Ring, Token};
+use quorate_ring::{ClusterConfig, ClusterVersion, Member, MemberId, NodeUuid, Phase, Ring, Token};
 use quorate_wire::{
     Cause, ConditionKind, ErrorBody, ErrorCode, Limit, NodeCondition,
     by_node::{into_node_names, node_of},
@@ -76,18 +76,18 @@ pub struct HealthObservations {
     pub host_conditions: Vec<NodeCondition>,
     /// For each peer, the last reported condition that blocks ring changes. Entries survive epoch changes,
     /// because a node whose disk hangs cannot adopt the next epoch.
-    peer_blockers: LiteMap<NodeId, ConditionKind>,
+    peer_blockers: LiteMap<MemberId, ConditionKind>,
     /// When each member that was removed as dead last requested to join, which shows that it still runs.
-    removed_last_seen: LiteMap<NodeId, Instant>,
+    removed_last_seen: LiteMap<MemberId, Instant>,
     /// When each member last reported that its store cannot be opened, and its message.
-    unopenable_stores: LiteMap<NodeId, (Instant, String)>,
+    unopenable_stores: LiteMap<MemberId, (Instant, String)>,
 }
 
 /// The cluster state that all components of a node read. Only the `node` module changes it.
 #[derive(Debug)]
 pub struct Cluster {
     /// This node's id.
-    pub me: NodeId,
+    pub me: MemberId,
     /// The time at which the node received the request, message or timeout that it is handling.
     pub now: ClockReading,
     /// The sizes, counts and timeouts that bound this node's work.
@@ -113,13 +113,13 @@ pub struct Cluster {
     /// The grants and revocations of `config`, decoded.
     pub access: Arc<AccessTable>,
     /// Nodes that have joined the cluster and are not in the ring.
-    pub pending_members: LiteMap<NodeId, PendingMember>,
+    pub pending_members: LiteMap<MemberId, PendingMember>,
     /// The nodes outside the ring that are known to hold no records or hints.
-    empty_nonmembers: BTreeSet<NodeId>,
+    empty_nonmembers: BTreeSet<MemberId>,
     /// The nodes whose join an admin has staged.
-    staged_joins: BTreeSet<NodeId>,
+    staged_joins: BTreeSet<MemberId>,
     /// The nodes from which only join requests are accepted; see `node_admission`.
-    unadmitted: BTreeSet<NodeId>,
+    unadmitted: BTreeSet<MemberId>,
     /// The changed addresses of members, and the nodes that an operator has removed.
     pub addresses: AddressBook,
     /// The gossip protocol, which tells which members are up.
@@ -127,7 +127,7 @@ pub struct Cluster {
     /// The heartbeats to all peers.
     pub heartbeats: Heartbeats,
     /// Nodes that are draining. Requests go to them last.
-    pub draining: BTreeSet<NodeId>,
+    pub draining: BTreeSet<MemberId>,
     /// True once this node has reported that it is ready.
     pub ready: bool,
     /// When an operator began to drain this node.
@@ -214,7 +214,7 @@ impl Cluster {
     }
 
     /// Returns the site of a node. An unknown node counts as one of this node's site.
-    pub fn site_of(&self, node: NodeId) -> &str {
+    pub fn site_of(&self, node: MemberId) -> &str {
         let member = self.ring.member(node).or_else(|| self.config.ring.member(node));
         let pending = || Some(&self.pending_members.get(&node)?.member);
         let member = member
@@ -239,12 +239,12 @@ impl Cluster {
     }
 
     /// True if `node` is in another site than this node.
-    pub fn is_in_remote_site(&self, node: NodeId) -> bool {
+    pub fn is_in_remote_site(&self, node: MemberId) -> bool {
         self.has_several_sites() && self.site_of(node) != self.own_site()
     }
 
     /// Returns the longest round-trip time to any of `nodes` in a remote site; zero if all are local.
-    pub fn longest_cross_site_rtt(&self, nodes: impl Iterator<Item = NodeId>) -> Duration {
+    pub fn longest_cross_site_rtt(&self, nodes: impl Iterator<Item = MemberId>) -> Duration {
         let remote = nodes.filter(|node| self.is_in_remote_site(*node));
         let round_trips = remote.map(|node| self.gossip.round_trip_time(node));
         round_trips.max().unwrap_or_default()
@@ -252,7 +252,7 @@ impl Cluster {
 
     /// True if a majority of this site's nodes satisfy `counts`. Always false unless the ring has several
     /// sites and this one is large enough to operate alone (`AUTONOMOUS_SITE_MEMBERS_MIN`).
-    pub fn has_local_site_majority(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+    pub fn has_local_site_majority(&self, counts: impl Fn(MemberId) -> bool) -> bool {
         let members = self.ring.members_in_site(self.own_site()).map(|member| member.id);
         self.ring.has_several_sites() && {
             let (all, shards) = (members.clone().count(), self.ring.shards());
@@ -307,7 +307,7 @@ impl Cluster {
     }
 
     /// Passes a peer's message to the gossip protocol.
-    pub fn handle_gossip(&mut self, from: NodeId, message: GossipMessage) {
+    pub fn handle_gossip(&mut self, from: MemberId, message: GossipMessage) {
         self.gossip.handle_message(self.now.mono, from, message);
     }
 
@@ -372,7 +372,7 @@ impl Cluster {
     }
 
     /// Records whether another node is draining.
-    pub fn set_peer_draining(&mut self, node: NodeId, draining: bool) {
+    pub fn set_peer_draining(&mut self, node: MemberId, draining: bool) {
         if draining {
             self.draining.insert(node);
         } else {
@@ -382,7 +382,7 @@ impl Cluster {
 
     /// True for nodes that have joined the cluster and are not in the ring.
     pub fn is_pending_member(&self, name: &str) -> bool {
-        self.pending_members.contains_key(&NodeId::from_name(name))
+        self.pending_members.contains_key(&MemberId::from_name(name))
     }
 
     /// Returns the deadline for a client's timeout, which is capped at `timeout_max`.
@@ -393,7 +393,7 @@ impl Cluster {
 
     /// True unless `node` has stopped responding to this node's heartbeats. Requests are routed to reachable
     /// nodes.
-    pub fn can_reach(&self, node: NodeId) -> bool {
+    pub fn can_reach(&self, node: MemberId) -> bool {
         self.heartbeats.is_peer_reachable(node)
     }
 
@@ -403,31 +403,31 @@ impl Cluster {
     }
 
     /// True if this node pushes state changes to `node`. A large cluster pushes only to gossip neighbours.
-    pub fn should_push_state_changes_to(&self, node: NodeId) -> bool {
+    pub fn should_push_state_changes_to(&self, node: MemberId) -> bool {
         !self.is_too_large_for_all_to_all() || self.gossip.is_neighbour(node)
     }
 
     /// Returns the unreachable members of the ring. If this node is isolated from all its gossip neighbours,
     /// all other nodes count as unreachable.
-    pub fn unreachable_members(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub fn unreachable_members(&self) -> impl Iterator<Item = MemberId> + '_ {
         let members = self.ring.members().iter().map(|member| member.id);
         let is_alone = self.heartbeats.is_isolated();
         members.filter(move |node| {
-            !self.can_reach(*node) || (is_alone && !node.shares_machine_with(self.me))
+            !self.can_reach(*node) || (is_alone && !node.shares_node_with(self.me))
         })
     }
 
     /// True if this node reaches a majority of the ring, or of its own site if that can operate alone. The
     /// node counts itself.
     pub fn can_reach_majority(&self) -> bool {
-        let unreachable: Vec<NodeId> = self.unreachable_members().collect();
+        let unreachable: Vec<MemberId> = self.unreachable_members().collect();
         2 * unreachable.len() < self.ring.members().len()
             || self.has_local_site_majority(|node| !unreachable.contains(&node))
     }
 
     /// Returns the advice for the user that is appended to an error message about unreachable nodes.
     pub fn advice_for_unreachable_nodes(&self) -> &'static str {
-        let mut others = self.ring.members().iter().filter(|m| !m.id.shares_machine_with(self.me));
+        let mut others = self.ring.members().iter().filter(|m| !m.id.shares_node_with(self.me));
         if others.any(|member| self.can_reach(member.id)) {
             "Those nodes are down or behind a network partition: start them, or try another node"
         } else {
@@ -448,13 +448,13 @@ impl Cluster {
 
     /// Keeps watching the peers that share this member's keys, if only shards have made the cluster too large
     /// for gossip's full mesh. A failure is then noticed as soon as with one shard.
-    fn watch_same_shard_of_other_nodes(&mut self, peers: &[NodeId]) {
-        if !peers.iter().any(|peer| peer.shares_machine_with(self.me)) {
+    fn watch_same_shard_of_other_nodes(&mut self, peers: &[MemberId]) {
+        if !peers.iter().any(|peer| peer.shares_node_with(self.me)) {
             return;
         }
         let shard_of = |node| self.known_member(node).map(|member| member.shard);
         let own = shard_of(self.me);
-        let same: Vec<NodeId> =
+        let same: Vec<MemberId> =
             peers.iter().copied().filter(|peer| shard_of(*peer) == own).collect();
         if same.len() <= self.gossip.full_mesh_peers_max() {
             self.heartbeats.watch(same);
@@ -462,25 +462,25 @@ impl Cluster {
     }
 
     /// True unless the node is unadmitted or gossip reports it down. A node that is up may be unreachable.
-    pub fn is_up(&self, node: NodeId) -> bool {
+    pub fn is_up(&self, node: MemberId) -> bool {
         node == self.me
             || (self.gossip.member_state(node) != Some(MemberState::Down)
                 && !self.is_unadmitted(node))
     }
 
     /// Returns the name of a member or pending member, or the node's id as text if it is unknown.
-    pub fn node_name(&self, node: NodeId) -> String {
+    pub fn member_name(&self, node: MemberId) -> String {
         self.known_member(node).map_or_else(|| node.to_string(), |member| member.name.clone())
     }
 
     /// Looks a member up in the configuration, and among the pending members.
-    pub fn known_member(&self, node: NodeId) -> Option<&Member> {
+    pub fn known_member(&self, node: MemberId) -> Option<&Member> {
         let pending = || self.pending_members.get(&node).map(|pending| &pending.member);
         self.config.member(node).or_else(pending)
     }
 
     /// True if the node belongs to the cluster, whether it is in the ring or not.
-    pub fn is_known_node(&self, node: NodeId) -> bool {
+    pub fn is_known_node(&self, node: MemberId) -> bool {
         self.config.member(node).is_some() || self.pending_members.contains_key(&node)
     }
 
@@ -505,18 +505,18 @@ impl Cluster {
     }
 
     /// Returns the name of a member's whole node, which is what operators see.
-    pub fn machine_name(&self, member: NodeId) -> String {
-        node_of(&self.node_name(member)).to_owned()
+    pub fn node_name(&self, member: MemberId) -> String {
+        node_of(&self.member_name(member)).to_owned()
     }
 
     /// Returns the sorted names of the members' whole nodes, each once.
-    pub fn node_names(&self, members: impl IntoIterator<Item = NodeId>) -> Vec<String> {
+    pub fn node_names(&self, members: impl IntoIterator<Item = MemberId>) -> Vec<String> {
         into_node_names(self.member_names(members))
     }
 
     /// Returns the sorted names of the members.
-    pub fn member_names(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
-        let mut names: Vec<_> = nodes.into_iter().map(|node| self.node_name(node)).collect();
+    pub fn member_names(&self, nodes: impl IntoIterator<Item = MemberId>) -> Vec<String> {
+        let mut names: Vec<_> = nodes.into_iter().map(|node| self.member_name(node)).collect();
         names.sort_unstable();
         names
     }
@@ -549,7 +549,7 @@ impl Cluster {
     }
 
     /// Returns a remote site in which all of `replicas` are unreachable, if there is one.
-    fn unreachable_site(&self, replicas: &[NodeId]) -> Option<&str> {
+    fn unreachable_site(&self, replicas: &[MemberId]) -> Option<&str> {
         let remote = replicas.iter().filter(|node| self.is_in_remote_site(**node));
         remote.map(|node| self.site_of(*node)).find(|site| {
             replicas.iter().all(|node| self.site_of(*node) != *site || !self.can_reach(*node))
@@ -563,7 +563,7 @@ impl Cluster {
         bucket: BucketId,
         option: &str,
         needed: usize,
-        replicas: &[NodeId],
+        replicas: &[MemberId],
     ) -> ErrorBody {
         let down = self.node_names(replicas.iter().copied().filter(|n| !self.can_reach(*n)));
         let up = replicas.iter().filter(|node| self.can_reach(**node)).count();
@@ -589,7 +589,7 @@ impl Cluster {
         };
         let message = format!(
             "{} reaches {up} of {all} replicas, {needed} needed (unreachable: {})",
-            self.node_name(self.me),
+            self.member_name(self.me),
             down.join(", "),
         );
         let error = ErrorBody { cause, ..ErrorBody::new(ErrorCode::Unavailable, message) };
@@ -605,7 +605,7 @@ pub const fn has_formed(config: &ClusterConfig) -> bool {
 }
 
 /// True if the node is in the ring, or is joining or leaving it.
-pub fn is_ring_member(config: &ClusterConfig, node: NodeId) -> bool {
+pub fn is_ring_member(config: &ClusterConfig, node: MemberId) -> bool {
     match config.phase {
         Phase::Stable => config.ring.member(node).is_some(),
         Phase::Moving | Phase::Switched => config.member(node).is_some(),

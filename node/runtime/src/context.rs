@@ -19,7 +19,7 @@ use quorate_model::{
     },
     versions::{HlcTimestamp, VersionSet, strong::Round},
 };
-use quorate_ring::{NodeId, NodeUuid, Token};
+use quorate_ring::{MemberId, NodeUuid, Token};
 use quorate_wire::{ErrorBody, IndexInfo, Limit, Response};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
@@ -483,7 +483,7 @@ impl Cx<'_> {
     }
 
     /// Tells a peer that its record was read under an outdated GC epoch, and sends it the current one.
-    pub fn reject_stale_gc_epoch(&mut self, to: NodeId, token: u64) {
+    pub fn reject_stale_gc_epoch(&mut self, to: MemberId, token: u64) {
         let slot = slot_of_token(token);
         let gc_epoch = self.replica.gc_epochs.epoch_of_slot(slot);
         if to != self.cluster.me {
@@ -494,7 +494,7 @@ impl Cx<'_> {
 
     /// Returns true if a record that a peer read under `gc_epoch` may be used. Otherwise sends the peer the
     /// current GC epoch: its record may hold a value whose tombstone has been purged.
-    pub fn check_gc_epoch(&mut self, from: NodeId, token: u64, gc_epoch: GcEpoch) -> bool {
+    pub fn check_gc_epoch(&mut self, from: MemberId, token: u64, gc_epoch: GcEpoch) -> bool {
         let is_current = self.replica.gc_epoch(token) <= gc_epoch;
         if !is_current {
             self.reject_stale_gc_epoch(from, token);
@@ -503,29 +503,29 @@ impl Cx<'_> {
     }
 
     /// True if new requests should prefer other nodes, because this one is draining, unresponsive or slow.
-    pub fn should_avoid_node(&self, node: NodeId) -> bool {
+    pub fn should_avoid_node(&self, node: MemberId) -> bool {
         self.is_draining_or_suspect(node) || self.latencies.health.is_lagging(node, self.now.mono)
     }
 
     /// True if even a node in another site is preferable.
-    fn is_draining_or_suspect(&self, node: NodeId) -> bool {
+    fn is_draining_or_suspect(&self, node: MemberId) -> bool {
         self.is_node_draining(node)
             || self.cluster.gossip.member_state(node) == Some(MemberState::Suspect)
     }
 
-    fn is_node_draining(&self, node: NodeId) -> bool {
+    fn is_node_draining(&self, node: MemberId) -> bool {
         self.cluster.draining.contains(&node)
             || (node == self.cluster.me && self.cluster.is_draining())
     }
 
     /// Returns the node that is proposing writes to a hot strong key right now, unless it is draining.
-    pub fn active_proposer(&self, key: &RecordKey) -> Option<NodeId> {
+    pub fn active_proposer(&self, key: &RecordKey) -> Option<MemberId> {
         let proposer = self.latencies.health.recent_paxos_proposer(key.token, self.now.mono);
         proposer.filter(|node| !self.is_node_draining(*node))
     }
 
     /// Returns the reachable replicas in order of preference: this node first, slow nodes last.
-    pub fn reachable_by_latency(&self, replicas: &[NodeId]) -> Nodes {
+    pub fn reachable_by_latency(&self, replicas: &[MemberId]) -> Nodes {
         let me = self.cluster.me;
         let mut order = Nodes::new();
         let mut peers = SmallVec::<_, 4>::new();
@@ -548,7 +548,7 @@ impl Cx<'_> {
     }
 
     /// Returns how long to wait for a node before another one is tried.
-    pub fn rpc_timeout(&self, node: NodeId) -> Duration {
+    pub fn rpc_timeout(&self, node: MemberId) -> Duration {
         let limit = self.latencies.replica_timeout(node, self.limits);
         if !self.cluster.is_in_remote_site(node) {
             // Timeouts have no budget, so they must stay rare when a peer is slow but steady.
@@ -598,18 +598,18 @@ impl Cx<'_> {
     }
 
     /// Sends a message about the ring or the configuration to a peer, as control traffic.
-    pub fn send_ring_message(&mut self, to: NodeId, id: RpcId, message: RingMessage) {
+    pub fn send_ring_message(&mut self, to: MemberId, id: RpcId, message: RingMessage) {
         self.out.send(to, TrafficClass::Control, Message::Ring { id, message });
     }
 
     /// Sends the current cluster configuration to a peer.
-    pub fn send_config(&mut self, to: NodeId) {
+    pub fn send_config(&mut self, to: MemberId) {
         let bytes = self.cluster.config.to_bytes().into();
         self.send_ring_message(to, RpcId(0), RingMessage::ClusterConfig(bytes));
     }
 
     /// Rejects a request that was sent under another configuration epoch, and returns ours to the sender.
-    pub fn reject_stale_config_epoch(&mut self, to: NodeId, id: RpcId) {
+    pub fn reject_stale_config_epoch(&mut self, to: MemberId, id: RpcId) {
         let message = RingMessage::StaleEpoch(self.cluster.config.to_bytes().into());
         self.out.send(to, TrafficClass::Data, Message::Ring { id, message });
     }

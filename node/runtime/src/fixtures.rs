@@ -18,7 +18,7 @@ use quorate_model::{
     },
     versions::{ContextMacKey, VersionSet},
 };
-use quorate_ring::{ClusterConfig, Member, NodeId, NodeUuid, PartitionCount, Ring};
+use quorate_ring::{ClusterConfig, Member, MemberId, NodeUuid, PartitionCount, Ring};
 
 use crate::{
     cluster::{Cluster, node_options::Options},
@@ -38,8 +38,8 @@ pub const START_MS: u64 = 1_750_000_000_000;
 pub const START_TIME: ClockReading = ClockReading { mono: Instant::START, wall_ms: START_MS };
 
 /// Returns the id of the node `n{number}`.
-pub fn node_id(number: usize) -> NodeId {
-    NodeId::from_name(&format!("n{number}"))
+pub fn member_id(number: usize) -> MemberId {
+    MemberId::from_name(&format!("n{number}"))
 }
 
 /// Returns the node `n{number}` as a member of weight 1.
@@ -54,7 +54,7 @@ pub fn node_options(members: usize) -> Options {
     let members = (1..=members).map(member).collect();
     let ring = Ring::initial(members, partitions, 7, 3).expect("there are members");
     Options {
-        me: node_id(1),
+        me: member_id(1),
         initial_ring: Arc::new(ring),
         stored_ring: StoredClusterState::default(),
         cluster_id: 1,
@@ -62,7 +62,7 @@ pub fn node_options(members: usize) -> Options {
         context_key: ContextMacKey::new([1; 32]),
         identity: Identity {
             cluster: 1,
-            node: node_id(1),
+            node: member_id(1),
             uuid: OWN_UUID,
             boot_count: 1,
             total_starts: 1,
@@ -96,7 +96,7 @@ pub fn encoded_record(key: &RecordKey, version_set: VersionSet) -> Bytes {
 }
 
 /// Drains the outbox and returns the messages in it. Drops all other outputs.
-pub fn sent_messages(out: &mut Outbox) -> Vec<(NodeId, Message)> {
+pub fn sent_messages(out: &mut Outbox) -> Vec<(MemberId, Message)> {
     let outputs = std::iter::from_fn(|| out.poll_output());
     let messages = outputs.filter_map(|output| match output {
         NodeOutput::Send { to, message, .. } => Some((to, message)),

@@ -40,7 +40,7 @@ use quorate_model::{
         },
     },
 };
-use quorate_ring::{NodeId, NodeUuid, RingEpoch};
+use quorate_ring::{MemberId, NodeUuid, RingEpoch};
 use quorate_wire::{NodeStatus, Response, WriteRequest};
 use serde::{Deserialize, Serialize};
 
@@ -81,10 +81,10 @@ pub type ClientAddresses = BTreeMap<ClientProtocol, String>;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RelayedReplicate {
     /// The node that coordinates the write.
-    pub coordinator: NodeId,
+    pub coordinator: MemberId,
     /// The owners to which the receiver passes the message on.
     #[serde(rename = "onward")]
-    pub forward_to: Vec<NodeId>,
+    pub forward_to: Vec<MemberId>,
     /// The request's id, which [`Message::Replicated`] repeats.
     pub id: RpcId,
     /// The epoch of the coordinator's cluster configuration.

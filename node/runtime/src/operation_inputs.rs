@@ -2,7 +2,7 @@
 
 use quorate_gossip::Instant;
 use quorate_model::storage::{RecordKey, gc_epochs::slot_of_token};
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_wire::{Cause, ErrorBody, ErrorCode};
 
 use super::request_origin::Origin;
@@ -34,7 +34,7 @@ pub enum Input {
 
 impl Input {
     /// Returns the peer or disk call that this input completes, for the request's timeline.
-    pub(super) fn completed_call_for_timeline(&self, me: NodeId) -> Option<(NodeId, CallKind)> {
+    pub(super) fn completed_call_for_timeline(&self, me: MemberId) -> Option<(MemberId, CallKind)> {
         match self {
             Self::Reply(reply) => match &reply.body {
                 ReplyBody::Message(message) => {
@@ -66,7 +66,7 @@ impl Input {
 #[derive(Debug)]
 pub struct Reply {
     /// The node that has replied.
-    pub from: NodeId,
+    pub from: MemberId,
     /// The id of the request.
     pub id: RpcId,
     /// The node's response, or the notice that it rejected the request's epoch.

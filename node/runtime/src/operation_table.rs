@@ -18,7 +18,7 @@ use std::{
 use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_model::storage::RecordKey;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
@@ -185,13 +185,13 @@ impl Operations {
     }
 
     /// Passes a node's reply to the operation that has sent the request `id`.
-    pub fn deliver_reply(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, message: Message) {
+    pub fn deliver_reply(&mut self, cx: &mut Cx<'_>, from: MemberId, id: RpcId, message: Message) {
         let body = ReplyBody::Message(message);
         self.step(cx, OpHandle::from_rpc_id(id), Input::Reply(Reply { from, id, body }));
     }
 
     /// Notifies an operation that a node rejected request `id` for a [stale epoch](ReplyBody::StaleEpoch).
-    pub fn deliver_stale_epoch(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId) {
+    pub fn deliver_stale_epoch(&mut self, cx: &mut Cx<'_>, from: MemberId, id: RpcId) {
         let body = ReplyBody::StaleEpoch;
         self.step(cx, OpHandle::from_rpc_id(id), Input::Reply(Reply { from, id, body }));
     }

@@ -6,7 +6,7 @@
 use std::fmt;
 
 use quorate_gossip::Instant;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_wire::Response;
 
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
 pub fn poll_nodes<C: RpcRequest + Clone>(
     cx: &mut Cx<'_>,
     origin: Origin,
-    nodes: impl IntoIterator<Item = NodeId>,
+    nodes: impl IntoIterator<Item = MemberId>,
     call: &C,
     deadline: Instant,
     report: impl Fn(&Cx<'_>, &ScatterGather<C>) -> Response + Send + 'static,
@@ -34,7 +34,7 @@ pub fn poll_nodes<C: RpcRequest + Clone>(
 /// Starts a poll, and calls `finish` at its end.
 pub fn poll_nodes_then<C: RpcRequest + Clone>(
     cx: &mut Cx<'_>,
-    nodes: impl IntoIterator<Item = NodeId>,
+    nodes: impl IntoIterator<Item = MemberId>,
     call: &C,
     deadline: Instant,
     finish: impl Fn(&mut Cx<'_>, &ScatterGather<C>) + Send + 'static,

@@ -20,7 +20,7 @@ use quorate_model::{
     },
     versions::VersionSet,
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 
 use crate::{
     cluster::Cluster,
@@ -62,25 +62,25 @@ struct PendingRepair {
 /// The repairs in progress.
 #[derive(Debug, Default)]
 pub struct ReadRepairs {
-    running: BTreeMap<(RecordKey, NodeId), PendingRepair>,
-    rpcs: BTreeMap<(NodeId, RpcId), RecordKey>,
+    running: BTreeMap<(RecordKey, MemberId), PendingRepair>,
+    rpcs: BTreeMap<(MemberId, RpcId), RecordKey>,
     waiters: RepairWaiters,
 }
 
 /// Which running reads wait for which repair messages. An entry lasts until its read ends or restarts.
 #[derive(Debug, Default)]
 struct RepairWaiters {
-    by_rpc: BTreeSet<(NodeId, RpcId, OpHandle)>,
-    by_read: BTreeSet<(OpHandle, NodeId, RpcId)>,
+    by_rpc: BTreeSet<(MemberId, RpcId, OpHandle)>,
+    by_read: BTreeSet<(OpHandle, MemberId, RpcId)>,
 }
 
 impl RepairWaiters {
-    fn insert(&mut self, read: Option<OpHandle>, replica: NodeId, rpc: RpcId) {
+    fn insert(&mut self, read: Option<OpHandle>, replica: MemberId, rpc: RpcId) {
         self.by_rpc.extend(read.map(|read| (replica, rpc, read)));
         self.by_read.extend(read.map(|read| (read, replica, rpc)));
     }
 
-    fn of_rpc(&self, replica: NodeId, rpc: RpcId) -> impl Iterator<Item = OpHandle> {
+    fn of_rpc(&self, replica: MemberId, rpc: RpcId) -> impl Iterator<Item = OpHandle> {
         let all = (replica, rpc, OpHandle(0))..=(replica, rpc, OpHandle(u64::MAX));
         self.by_rpc.range(all).map(|(.., read)| *read)
     }
@@ -98,7 +98,7 @@ impl ReadRepairs {
         &mut self,
         cluster: &Cluster,
         out: &mut Outbox,
-        replica: NodeId,
+        replica: MemberId,
         record: MergedRecordForRepair<'_>,
         waiter: Option<OpHandle>,
         rpc_timeout: Duration,
@@ -151,7 +151,7 @@ impl ReadRepairs {
     pub fn on_repair_ack(
         &mut self,
         out: &mut Outbox,
-        from: NodeId,
+        from: MemberId,
         rpc: RpcId,
         verdict: &WriteAck,
     ) -> bool {
@@ -178,7 +178,7 @@ impl ReadRepairs {
         &mut self,
         cluster: &Cluster,
         out: &mut Outbox,
-        to: NodeId,
+        to: MemberId,
         rpc: RpcId,
         rpc_timeout: Duration,
     ) -> bool {
@@ -223,7 +223,7 @@ impl ReadRepairs {
     /// Stops notifying a read of its repairs. A read must call this when it ends or restarts.
     pub fn remove_waiter(&mut self, read: OpHandle) {
         let RepairWaiters { by_rpc, by_read } = &mut self.waiters;
-        let first = (read, NodeId::new(0), RpcId(0));
+        let first = (read, MemberId::new(0), RpcId(0));
         while let Some(&(_, replica, rpc)) = by_read.range(first..).next().filter(|of| of.0 == read)
         {
             by_read.remove(&(read, replica, rpc));
@@ -235,7 +235,7 @@ impl ReadRepairs {
     /// These repairs may carry deleted values.
     pub fn cancel_in_gc_slot(&mut self, slot: u8) {
         let first = RecordKey::token_lower_bound(u64::from_be_bytes([slot, 0, 0, 0, 0, 0, 0, 0]));
-        let repairs = self.running.range((first, NodeId::new(0))..);
+        let repairs = self.running.range((first, MemberId::new(0))..);
         let old = repairs.take_while(|((key, _), _)| slot_of_token(key.token) == slot);
         let rpcs: Vec<_> = old.map(|((_, node), repair)| (*node, repair.rpc)).collect();
         for (node, rpc) in rpcs {
@@ -248,7 +248,7 @@ impl ReadRepairs {
 
 fn notify_waiters(
     out: &mut Outbox,
-    replica: NodeId,
+    replica: MemberId,
     waiting: impl IntoIterator<Item = OpHandle>,
     rejection: Option<&RepairFailure>,
 ) {

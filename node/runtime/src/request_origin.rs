@@ -1,7 +1,7 @@
 //! The recipients of operations' responses, and the accounting of client requests in progress.
 
 use quorate_gossip::Instant;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 
 use crate::{effect::node_io::RequestId, message::RpcId, replica::OpHandle};
 
@@ -20,7 +20,7 @@ pub enum Origin {
     /// Another node, which has forwarded its client's request.
     Peer {
         /// The forwarding node.
-        node: NodeId,
+        node: MemberId,
         /// The id of its request.
         rpc: RpcId,
     },

@@ -14,7 +14,7 @@ use std::time::Duration;
 use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_model::{node_map::NodeMap, quorum::Quorum};
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 
 use super::{
     context::Cx,
@@ -71,13 +71,13 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
 
     /// Sends a request to a node, which may be this one, replacing the node's earlier request or response. A
     /// reply to the earlier request may still be accepted, since both have the round's id.
-    pub fn call(&mut self, cx: &mut Cx<'_>, node: NodeId, call: C) {
+    pub fn call(&mut self, cx: &mut Cx<'_>, node: MemberId, call: C) {
         self.send(cx, node, &call);
         self.mark_pending(cx, node, call);
     }
 
     /// Sends the same request to each of the nodes.
-    pub fn call_all(&mut self, cx: &mut Cx<'_>, nodes: impl IntoIterator<Item = NodeId>, call: &C)
+    pub fn call_all(&mut self, cx: &mut Cx<'_>, nodes: impl IntoIterator<Item = MemberId>, call: &C)
     where
         C: Clone,
     {
@@ -87,12 +87,12 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
     }
 
     /// Marks a node as pending whose request was sent by other means. `call` is used only for resends.
-    pub fn mark_pending(&mut self, cx: &Cx<'_>, node: NodeId, call: C) {
+    pub fn mark_pending(&mut self, cx: &Cx<'_>, node: MemberId, call: C) {
         let sent_at = cx.now.mono;
         self.nodes.insert(node, CallState::Pending(PendingCall { call, sent_at }));
     }
 
-    fn send(&self, cx: &mut Cx<'_>, node: NodeId, call: &C) {
+    fn send(&self, cx: &mut Cx<'_>, node: MemberId, call: &C) {
         let message = call.message(self.id, cx.cluster.ring.epoch());
         cx.out.send(node, call.class(), message);
     }
@@ -103,7 +103,7 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
         &self,
         cx: &mut Cx<'_>,
         reply: Reply,
-    ) -> Option<(NodeId, C::Reply)> {
+    ) -> Option<(MemberId, C::Reply)> {
         let from = reply.from;
         let pending = self.pending_request(from).filter(|_| self.is_current_rpc(reply.id))?;
         if matches!(reply.body, ReplyBody::StaleEpoch) {
@@ -113,7 +113,7 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
     }
 
     /// Stores a node's response. No prior call is required: the local replica responds without a message.
-    pub fn record_response(&mut self, node: NodeId, response: A) {
+    pub fn record_response(&mut self, node: MemberId, response: A) {
         self.nodes.insert(node, CallState::Responded(response));
     }
 
@@ -155,7 +155,7 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
     }
 
     /// Sends one node its request again, if it is pending.
-    pub fn resend_to(&self, cx: &mut Cx<'_>, node: NodeId) {
+    pub fn resend_to(&self, cx: &mut Cx<'_>, node: MemberId) {
         if let Some(pending) = self.pending_request(node) {
             self.send(cx, node, &pending.call);
         }
@@ -174,12 +174,12 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
     }
 
     /// True if the node is pending or has responded.
-    pub fn was_called(&self, node: NodeId) -> bool {
+    pub fn was_called(&self, node: MemberId) -> bool {
         self.nodes.contains_key(node)
     }
 
     /// True if the node's response in this round has been recorded.
-    pub fn has_responded(&self, node: NodeId) -> bool {
+    pub fn has_responded(&self, node: MemberId) -> bool {
         self.response(node).is_some()
     }
 
@@ -194,17 +194,17 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
     }
 
     /// Returns the nodes that are pending or have responded. All iterators are in the order of node ids.
-    pub fn called_nodes(&self) -> impl Iterator<Item = NodeId> {
+    pub fn called_nodes(&self) -> impl Iterator<Item = MemberId> {
         self.nodes.keys().copied()
     }
 
     /// Returns the nodes that were called and have not responded.
-    pub fn pending_nodes(&self) -> impl Iterator<Item = NodeId> {
+    pub fn pending_nodes(&self) -> impl Iterator<Item = MemberId> {
         self.pending_requests().map(|(node, _)| node)
     }
 
     /// Returns the request to a node, if that node is pending.
-    pub fn pending_request(&self, node: NodeId) -> Option<&PendingCall<C>> {
+    pub fn pending_request(&self, node: MemberId) -> Option<&PendingCall<C>> {
         match self.nodes.get(node)? {
             CallState::Pending(pending) => Some(pending),
             CallState::Responded(_) => None,
@@ -212,7 +212,7 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
     }
 
     /// Returns the pending nodes with their requests.
-    pub fn pending_requests(&self) -> impl Iterator<Item = (NodeId, &PendingCall<C>)> {
+    pub fn pending_requests(&self) -> impl Iterator<Item = (MemberId, &PendingCall<C>)> {
         self.nodes.iter().filter_map(|(node, progress)| match progress {
             CallState::Pending(pending) => Some((*node, pending)),
             CallState::Responded(_) => None,
@@ -220,7 +220,7 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
     }
 
     /// Returns the node's response. `None` if it is pending or was not called.
-    pub fn response(&self, node: NodeId) -> Option<&A> {
+    pub fn response(&self, node: MemberId) -> Option<&A> {
         match self.nodes.get(node)? {
             CallState::Pending(_) => None,
             CallState::Responded(response) => Some(response),
@@ -228,7 +228,7 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
     }
 
     /// Returns the responses of this round so far, in the order of node ids.
-    pub fn responses(&self) -> impl Iterator<Item = (NodeId, &A)> {
+    pub fn responses(&self) -> impl Iterator<Item = (MemberId, &A)> {
         self.nodes.iter().filter_map(|(node, progress)| match progress {
             CallState::Pending(_) => None,
             CallState::Responded(response) => Some((*node, response)),
@@ -245,7 +245,7 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
 
     /// Ends the round, and returns its responses. The id is unchanged until
     /// [`begin_next_round`](Self::begin_next_round).
-    pub fn take_responses(&mut self) -> LiteMap<NodeId, A> {
+    pub fn take_responses(&mut self) -> LiteMap<MemberId, A> {
         self.timer = None;
         let nodes = self.nodes.drain();
         let responses = nodes.filter_map(|(node, progress)| match progress {

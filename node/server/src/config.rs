@@ -24,8 +24,8 @@ use std::{
 
 use quorate_model::versions::OP_ID_RETENTION_MS;
 use quorate_ring::{
-    DEFAULT_SITE_NAME, Member, MemberError, NodeId, PARTITIONS_MAX, PARTITIONS_MIN, PartitionCount,
-    Placement,
+    DEFAULT_SITE_NAME, Member, MemberError, MemberId, PARTITIONS_MAX, PARTITIONS_MIN,
+    PartitionCount, Placement,
 };
 use quorate_runtime::cluster::buckets;
 use quorate_store::Durability;
@@ -616,7 +616,7 @@ impl NodeConfig {
             if let Err(error) = member.to_ring_member() {
                 problems.push(format!("member {:?}: {error}", member.name));
             }
-            if !ids.insert(NodeId::from_name(&member.name)) {
+            if !ids.insert(MemberId::from_name(&member.name)) {
                 problems.push(format!("member {:?} is listed twice", member.name));
             }
         }

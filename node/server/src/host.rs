@@ -50,7 +50,7 @@ use quorate_client::tls::{Alpn, CertificateExpiry, Credentials, TlsError};
 use quorate_core::node::Node;
 use quorate_gossip::Instant;
 use quorate_model::storage::{Command, CompactionProgress, Completion};
-use quorate_ring::{ClusterConfig, Member, NodeId, Phase};
+use quorate_ring::{ClusterConfig, Member, MemberId, Phase};
 use quorate_runtime::{
     cluster::authorization::AccessTable,
     effect::{
@@ -149,7 +149,7 @@ pub(super) struct Host {
 struct HostState {
     node: Node,
     store: StoreHandle,
-    links: BTreeMap<NodeId, Arc<Link>>,
+    links: BTreeMap<MemberId, Arc<Link>>,
     /// Store reads and scans that have not been handed to the reader threads yet.
     queued_reads: Vec<Command>,
     /// The computations that have not begun. Each belongs to an open request.
@@ -466,7 +466,7 @@ impl Host {
     fn process_node_outputs(&self, inner: &mut HostState) {
         while let Some(timeline) = inner.node.poll_trace() {
             let nodes = timeline.calls.iter().map(|call| call.node);
-            let names = nodes.map(|node| inner.node.state_view().node_name(node)).collect();
+            let names = nodes.map(|node| inner.node.state_view().member_name(node)).collect();
             inner.outgoing.push(OutgoingMessage::Trace(Box::new(timeline), names));
         }
         while let Some(output) = inner.node.poll_output() {
@@ -507,14 +507,14 @@ impl Host {
                     if inner
                         .node
                         .state_view()
-                        .awaits_join_approval(NodeId::from_name(&self.name)) => {}
+                        .awaits_join_approval(MemberId::from_name(&self.name)) => {}
                 NodeOutput::Event(event) => {
                     inner.ring_changed |=
                         matches!(event, Event::RingChanged { .. } | Event::MemberMoved { .. });
                     if matches!(event, Event::RingChanged { .. } | Event::PeerUnreachable { .. }) {
                         self.service_changed.notify_one();
                     }
-                    let name = |node| inner.node.state_view().node_name(node);
+                    let name = |node| inner.node.state_view().member_name(node);
                     let is_former_member = |node| inner.node.state_view().is_former_member(node);
                     report_event(&event, &name, &is_former_member, &self.metrics);
                     // Check for buckets with more replicas than the ring has nodes. Creating a bucket

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    ids::NodeId,
+    ids::MemberId,
     partition::{Partition, PartitionCount},
     placement::Placement,
     ring::{Owners, Ring},
@@ -16,9 +16,9 @@ pub struct ReplicaMove {
     /// The partition's number in the new ring.
     pub partition: Partition,
     /// The node that loses the replica. If the partition only gains a replica, this is an old owner.
-    pub from: NodeId,
+    pub from: MemberId,
     /// The new owner.
-    pub to: NodeId,
+    pub to: MemberId,
 }
 
 /// The effect of a change on one node. A partition counts once, however many of its buckets are concerned.
@@ -51,12 +51,12 @@ pub struct RangeOwners {
 
 impl RangeOwners {
     /// Returns the owners that must receive the range.
-    pub fn gaining(&self) -> impl Iterator<Item = NodeId> {
+    pub fn gaining(&self) -> impl Iterator<Item = MemberId> {
         self.after.iter().copied().filter(|node| !self.before.contains(node))
     }
 
     /// Returns the old owners that delete the range after the change.
-    pub fn losing(&self) -> impl Iterator<Item = NodeId> {
+    pub fn losing(&self) -> impl Iterator<Item = MemberId> {
         self.before.iter().copied().filter(|node| !self.after.contains(node))
     }
 }
@@ -120,7 +120,7 @@ struct NodeCounts {
 /// The replicas that a change moves.
 pub(super) struct Movement {
     pub(super) moves: Vec<ReplicaMove>,
-    pub(super) nodes: BTreeMap<NodeId, NodePartitions>,
+    pub(super) nodes: BTreeMap<MemberId, NodePartitions>,
     /// The number of moves in [`ranges`]. It exceeds the length of `moves` only if partitions are merged.
     pub(super) moved_ranges: u64,
 }
@@ -128,9 +128,10 @@ pub(super) struct Movement {
 impl Movement {
     pub(super) fn new(old: &Ring, new: &Ring, used: BTreeSet<Placement>) -> Self {
         let members = old.members().iter().chain(new.members());
-        let mut nodes: BTreeMap<NodeId, NodeCounts> =
+        let mut nodes: BTreeMap<MemberId, NodeCounts> =
             members.map(|member| (member.id, NodeCounts::default())).collect();
-        let site = |node: NodeId| new.member(node).or_else(|| old.member(node)).map(|it| &it.site);
+        let site =
+            |node: MemberId| new.member(node).or_else(|| old.member(node)).map(|it| &it.site);
         let mut moves = Vec::new();
         for owners in range_owners(old, new, used) {
             let partition = owners.partition;
@@ -151,8 +152,8 @@ impl Movement {
                 let sources = losing.iter().chain(&owners.before).copied();
                 // A node that keeps the replica in another shard passes it on to that shard.
                 let from = sources.min_by_key(|from| {
-                    let keeps = owners.after.iter().any(|owner| owner.shares_machine_with(*from));
-                    (!from.shares_machine_with(to), site(*from) != site(to), keeps)
+                    let keeps = owners.after.iter().any(|owner| owner.shares_node_with(*from));
+                    (!from.shares_node_with(to), site(*from) != site(to), keeps)
                 });
                 losing.retain(|node| Some(*node) != from);
                 let counts = nodes.entry(to).or_default();

@@ -11,7 +11,7 @@ use quorate_core::node::{META_CONFIG_KEY, Node, Options, StoredClusterState};
 use quorate_gossip::{Config, Instant};
 use quorate_model::{limits::Limits, storage::data_dir_identity, versions::ContextMacKey};
 use quorate_ring::{
-    ClusterConfig, Member, NodeId, NodeUuid, PartitionCount, Ring, RingDecodeError,
+    ClusterConfig, Member, MemberId, NodeUuid, PartitionCount, Ring, RingDecodeError,
 };
 use quorate_runtime::{
     cluster::buckets::Catalogue,
@@ -34,7 +34,7 @@ const MESSAGES_MAX: usize = 20_000;
 pub(crate) static INITIAL_CONFIG: LazyLock<ClusterConfig> = LazyLock::new(|| {
     let members = NODE_NAMES.map(|name| Member::new(name, "127.0.0.1:7400", "default", 1).unwrap());
     let ring = Ring::initial(members.into(), PartitionCount::new(8).unwrap(), 1, 3).unwrap();
-    let author = NodeId::from_name(NODE_NAMES[0]);
+    let author = MemberId::from_name(NODE_NAMES[0]);
     let mut catalogue = Catalogue::with_default_bucket(3);
     catalogue.ensure_cluster_incarnation(0);
     for (name, mode) in BUCKETS {
@@ -153,7 +153,7 @@ impl MemoryCluster {
     /// Delivers the oldest message, if there is one.
     pub(crate) fn deliver(&mut self) {
         if let Some(InFlightMessage { from, to, message }) = self.network.pop_front() {
-            let from = NodeId::from_name(NODE_NAMES[from]);
+            let from = MemberId::from_name(NODE_NAMES[from]);
             self.nodes[to].0.handle_message(moment(self.elapsed_ms), from, message);
             self.handle_outputs(to);
         }
@@ -180,7 +180,7 @@ impl MemoryCluster {
                     {
                         self.largest_record = self.largest_record.max(record.len());
                     }
-                    let to = NODE_NAMES.iter().position(|name| NodeId::from_name(name) == to);
+                    let to = NODE_NAMES.iter().position(|name| MemberId::from_name(name) == to);
                     self.network.extend(to.map(|to| InFlightMessage { from, to, message }));
                 }
                 NodeOutput::Reply { id, response } => {
@@ -206,7 +206,7 @@ impl MemoryCluster {
 }
 
 fn start_node(name: &str, limits: &Limits) -> Node {
-    let me = NodeId::from_name(name);
+    let me = MemberId::from_name(name);
     let (identity, _) =
         data_dir_identity::identity_for_startup(None, 1, me, false, NodeUuid::new(me.get().into()))
             .unwrap();

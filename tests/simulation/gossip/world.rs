@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_gossip::{Config, Event, Gossip, Instant, MemberState, Message, Output};
-use quorate_ring::{NodeId, NodeUuid};
+use quorate_ring::{MemberId, NodeUuid};
 use quorate_runtime::message::{Message as Carrier, wire};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
@@ -38,11 +38,11 @@ pub(crate) struct GossipWorld {
     rng: Pcg64Mcg,
 }
 
-fn node_id(at: usize) -> NodeId {
-    NodeId::new(at as u64 + 1)
+fn member_id(at: usize) -> MemberId {
+    MemberId::new(at as u64 + 1)
 }
 
-fn node_index(id: NodeId) -> usize {
+fn node_index(id: MemberId) -> usize {
     usize::try_from(id.get()).unwrap() - 1
 }
 
@@ -50,9 +50,9 @@ impl GossipWorld {
     pub(crate) fn new(count: usize, loss_rate: f64, config: Config, seed: u64) -> Self {
         let node = |at: usize| {
             let process = (NodeUuid::new(at as u128 + 1), 1);
-            let peers = (0..count).map(node_id);
+            let peers = (0..count).map(member_id);
             let seed = seed * 1_000 + at as u64;
-            Gossip::new(config.clone(), node_id(at), process, peers, seed, Instant::START)
+            Gossip::new(config.clone(), member_id(at), process, peers, seed, Instant::START)
         };
         let mut world = Self {
             now: Instant::START,
@@ -131,7 +131,7 @@ impl GossipWorld {
 
     fn deliver(&mut self, from: usize, to: usize, message: Message) {
         if let Some(node) = &mut self.nodes[to] {
-            node.handle_message(self.now, node_id(from), message);
+            node.handle_message(self.now, member_id(from), message);
             self.handle_outputs(to);
         }
     }
@@ -191,7 +191,7 @@ impl GossipWorld {
     /// Returns how many other nodes consider node `about` down.
     pub(crate) fn down_observer_count(&self, about: usize) -> usize {
         let others = self.nodes.iter().enumerate().filter(|(by, _)| *by != about);
-        let opinions = others.filter_map(|(_, node)| node.as_ref()?.member_state(node_id(about)));
+        let opinions = others.filter_map(|(_, node)| node.as_ref()?.member_state(member_id(about)));
         opinions.filter(|state| *state == MemberState::Down).count()
     }
 

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use quorate_model::storage::RecordKey;
-use quorate_ring::{NodeId, Ring};
+use quorate_ring::{MemberId, Ring};
 use quorate_runtime::cluster::buckets::Catalogue;
 use quorate_wire::{
     BucketOptions, Condition, ErrorCode, GetReply, GetRequest, Mode, Request, Response, UpdateKind,
@@ -109,7 +109,7 @@ pub(super) fn bucket_name(mode: Mode) -> String {
 /// Adds the buckets of these clients, if the run has them.
 pub(crate) fn create_buckets(
     catalogue: &mut Catalogue,
-    author: NodeId,
+    author: MemberId,
     ring: &Ring,
     run: &Options,
 ) {

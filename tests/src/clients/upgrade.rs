@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use quorate_core::node::Node;
 use quorate_model::storage::{Command, Table, cluster_state::META_DATA_DIR_VERSION_KEY};
-use quorate_ring::{ClusterConfig, ClusterVersion, NodeId};
+use quorate_ring::{ClusterConfig, ClusterVersion, MemberId};
 use quorate_runtime::{
     effect::{node_io::NodeOutput, observability_event::Event as NodeEvent},
     message::{Message, RpcId, ring_change::RingMessage},
@@ -188,7 +188,7 @@ impl World {
         is_understood.then_some(output)
     }
 
-    fn check_version_raise(&mut self, from: usize, to: NodeId, id: RpcId) -> Result<(), String> {
+    fn check_version_raise(&mut self, from: usize, to: MemberId, id: RpcId) -> Result<(), String> {
         let Some(to) = self.node_index(to) else {
             return Ok(());
         };

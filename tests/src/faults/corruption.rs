@@ -10,7 +10,7 @@ use quorate_model::{
     storage::{BucketId, RecordKey, Table, format, lost_range::LostTokenRange},
     versions::VersionSet,
 };
-use quorate_ring::{ClusterConfig, NodeId, Phase};
+use quorate_ring::{ClusterConfig, MemberId, Phase};
 use quorate_store::memory::ValueCorruptionKind;
 
 use crate::{
@@ -87,7 +87,7 @@ impl World {
         }
     }
 
-    fn hint_on(&self, node: usize, owner: NodeId, key: &RecordKey) -> Option<VersionSet> {
+    fn hint_on(&self, node: usize, owner: MemberId, key: &RecordKey) -> Option<VersionSet> {
         let disk = &self.processes[node].disk;
         let bytes = disk.synced(Table::Hints, &key.hint_store_key(owner))?;
         Some(format::decode(key, &bytes).ok()?.version_set)

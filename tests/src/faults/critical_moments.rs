@@ -11,7 +11,7 @@
 
 use std::{ops::Range, sync::Arc};
 
-use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement, Ring, Token};
+use quorate_ring::{ClusterConfig, MemberId, Partition, Phase, Placement, Ring, Token};
 
 use crate::{
     faults::nemesis::{Corruption, Fault},
@@ -164,7 +164,7 @@ impl World {
         }
     }
 
-    pub(crate) fn node_index(&self, id: NodeId) -> Option<usize> {
+    pub(crate) fn node_index(&self, id: MemberId) -> Option<usize> {
         self.processes.iter().position(|process| process.id == id)
     }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use quorate_core::node::Node;
-use quorate_ring::{MachineId, Ring};
+use quorate_ring::{NodeId, Ring};
 use quorate_runtime::message::Message;
 use quorate_wire::{GetReply, WriteReply};
 
@@ -24,7 +24,7 @@ pub(super) const BEHIND_MAX_MS: u64 = SKEW_MAX_MS + 1_100;
 /// The other nodes whose clocks a process has read, and whether it has established cluster time.
 #[derive(Debug, Default)]
 pub(super) struct ClockReadings {
-    responders: BTreeSet<MachineId>,
+    responders: BTreeSet<NodeId>,
     is_confirmed: bool,
 }
 
@@ -55,9 +55,9 @@ impl World {
         let Some(time_ms) = machine.state_view().cluster_time_ms(moment) else {
             if let Input::Message(from, message) = input
                 && matches!(**message, Message::HeartbeatResponse { .. })
-                && !from.shares_machine_with(self.processes[node].id)
+                && !from.shares_node_with(self.processes[node].id)
             {
-                self.observers[node].clocks.responders.insert(from.machine());
+                self.observers[node].clocks.responders.insert(from.node());
             }
             return Ok(());
         };
@@ -87,8 +87,8 @@ impl World {
     fn has_majority_readings(&self, node: usize, ring: &Ring) -> bool {
         let responders = &self.observers[node].clocks.responders;
         let me = &self.members[node];
-        let nodes = ring.nodes().filter(|node| node.site == me.site).map(|node| node.id.machine());
-        let missing = nodes.filter(|node| *node != me.id.machine() && !responders.contains(node));
+        let nodes = ring.nodes().filter(|node| node.site == me.site).map(|node| node.id.node());
+        let missing = nodes.filter(|node| *node != me.id.node() && !responders.contains(node));
         missing.count() <= responders.len()
     }
 

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::message::{ForwardRequest, Message, RpcId, ring_change::RingMessage};
 use quorate_wire::{Condition, ErrorCode, Request, Response, Sites, WriteRequest};
 
@@ -20,7 +20,7 @@ const GUARANTEE: &str = "forwarded writes (P1, P6)";
 #[derive(Debug, Default)]
 pub(super) struct Forwards {
     /// The writes from peers that await this process's response, by sender and request id.
-    received: BTreeMap<(NodeId, RpcId), WriteRequest>,
+    received: BTreeMap<(MemberId, RpcId), WriteRequest>,
     /// The attempts that a peer may have applied, by the sending operation.
     unrejected: BTreeMap<u64, BTreeSet<RpcId>>,
 }
@@ -65,7 +65,7 @@ fn preserves(received: &WriteRequest, sent: &WriteRequest) -> bool {
 
 impl Forwards {
     /// Records a message that the process is about to handle.
-    pub(super) fn record_received(&mut self, from: NodeId, message: &Message) {
+    pub(super) fn record_received(&mut self, from: MemberId, message: &Message) {
         if let Message::Forward(forward) = message {
             self.received.insert((from, forward.id), forward.write.clone());
         } else if let Message::Ring { id, message: RingMessage::StaleEpoch(_) } = message {
@@ -93,7 +93,7 @@ impl World {
     pub(super) fn check_forward(
         &mut self,
         node: usize,
-        to: NodeId,
+        to: MemberId,
         message: &Message,
     ) -> CheckResult {
         let forwards = &mut self.observers[node].forwards;

@@ -14,7 +14,7 @@ use quorate_model::{
     gc_epoch::GcEpoch,
     versions::{Dot, VersionSet, VersionVector},
 };
-use quorate_ring::{ClusterConfig, NodeId, Phase};
+use quorate_ring::{ClusterConfig, MemberId, Phase};
 use quorate_runtime::message::{
     Message, RpcId,
     gc::{GcMessage, GcReadiness},
@@ -90,11 +90,11 @@ pub fn check_not_resurrected(
 #[derive(Debug, Default)]
 pub(super) struct GcFences {
     requested: BTreeMap<RpcId, (u8, GcEpoch)>,
-    confirmed: BTreeSet<(u8, GcEpoch, NodeId)>,
+    confirmed: BTreeSet<(u8, GcEpoch, MemberId)>,
 }
 
 impl GcFences {
-    pub(super) fn record_received(&mut self, from: NodeId, message: &Message) {
+    pub(super) fn record_received(&mut self, from: MemberId, message: &Message) {
         if let Message::Gc { id, body: GcMessage::Fenced { readiness: GcReadiness::Ready } } =
             message
             && let Some(&(slot, gc_epoch)) = self.requested.get(id)
@@ -106,7 +106,7 @@ impl GcFences {
     /// Checks that the node `me` commits a GC round only after all other members have confirmed its fence.
     pub(super) fn check_sent(
         &mut self,
-        me: NodeId,
+        me: MemberId,
         config: &ClusterConfig,
         message: &Message,
         at: u64,

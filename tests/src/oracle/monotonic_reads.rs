@@ -5,7 +5,7 @@
 //! anyway.
 
 use quorate_model::versions::{ContextMacKey, VersionVector};
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_wire::GetReply;
 
 use super::{CheckResult, Violation, read_consistency::PendingRead};
@@ -23,7 +23,7 @@ impl World {
         &self,
         read: &PendingRead,
         reply: &GetReply,
-        groups: impl Iterator<Item = &'a [NodeId]>,
+        groups: impl Iterator<Item = &'a [MemberId]>,
     ) -> CheckResult {
         let key = &self.layout.record_keys[index_of(read.key)];
         let secret = ContextMacKey::new(CONTEXT_SECRET);

@@ -13,7 +13,7 @@ use quorate_model::{
     gc_epoch::GcEpoch,
     storage::{RecordKey, Table, format, stale_record_quarantine::META_IN_PROGRESS_KEY},
 };
-use quorate_ring::{ClusterConfig, NodeId, Phase, Ring, RingEpoch, Token};
+use quorate_ring::{ClusterConfig, MemberId, Phase, Ring, RingEpoch, Token};
 use quorate_runtime::{
     effect::observability_event::Event as NodeEvent,
     message::{
@@ -58,7 +58,7 @@ struct ReceivedWrite {
 }
 
 /// The sender and the id of a request, and the position of a record in it.
-type RecordInRequest = (NodeId, RpcId, usize);
+type RecordInRequest = (MemberId, RpcId, usize);
 
 /// What the oracle knows of a node's process between one start and the next crash.
 #[derive(Debug, Default)]
@@ -141,7 +141,7 @@ impl World {
     }
 
     /// Records a message that a node receives.
-    pub(crate) fn record_received(&mut self, node: usize, from: NodeId, message: &Message) {
+    pub(crate) fn record_received(&mut self, node: usize, from: MemberId, message: &Message) {
         if let Message::Relay(relay) = message {
             return self.record_received(node, relay.coordinator, &relay.clone().into_replicate());
         }
@@ -214,7 +214,7 @@ impl World {
         &mut self,
         from: usize,
         machine: &Node,
-        to: NodeId,
+        to: MemberId,
         class: TrafficClass,
         message: Message,
     ) {
@@ -227,7 +227,7 @@ impl World {
     }
 
     /// Checks a message that a node sends.
-    fn check_sent_message(&mut self, node: usize, machine: &Node, to: NodeId, message: &Message) {
+    fn check_sent_message(&mut self, node: usize, machine: &Node, to: MemberId, message: &Message) {
         #[expect(clippy::wildcard_enum_match_arm, reason = "other messages need no check")]
         let result = match message {
             Message::Replicated { id, verdict: WriteAck::Durable | WriteAck::Stored } => {

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_core::node::Node;
-use quorate_ring::{ClusterConfig, KeyOwnersInSite, NodeId, Phase, Ring, RingEpoch, Token};
+use quorate_ring::{ClusterConfig, KeyOwnersInSite, MemberId, Phase, Ring, RingEpoch, Token};
 use quorate_runtime::{
     cluster::buckets::Bucket,
     message::{Message, ReplicaKeyState, RpcId, hint::HintMessage},
@@ -40,7 +40,7 @@ const GUARANTEE: &str = "quorums (P1, P3)";
 enum RequestOrigin {
     /// The attempt with this serial number.
     Client(u64),
-    Forwarder(NodeId, RpcId),
+    Forwarder(MemberId, RpcId),
 }
 
 /// The quorum that a request asks for.
@@ -85,7 +85,7 @@ pub(super) struct Coordinator {
     in_flight: BTreeMap<RequestOrigin, RequestedQuorum>,
     /// The token and the time of each read that was sent to a peer.
     reads: BTreeMap<RpcId, (u64, u64)>,
-    contacts: BTreeMap<u64, BTreeMap<NodeId, PeerExchange>>,
+    contacts: BTreeMap<u64, BTreeMap<MemberId, PeerExchange>>,
     /// The epoch before the current input. `None` if that input is another coordinator's response.
     epoch: Option<RingEpoch>,
 }
@@ -180,8 +180,8 @@ impl RequestedQuorum {
     }
 }
 
-fn count_machines<'a>(members: impl IntoIterator<Item = &'a NodeId>) -> usize {
-    members.into_iter().map(|id| id.machine()).collect::<BTreeSet<_>>().len()
+fn count_nodes<'a>(members: impl IntoIterator<Item = &'a MemberId>) -> usize {
+    members.into_iter().map(|id| id.node()).collect::<BTreeSet<_>>().len()
 }
 
 impl ReplicaGroup<'_> {
@@ -189,13 +189,12 @@ impl ReplicaGroup<'_> {
     /// took part, and at most `fallbacks` of the remaining ones count.
     fn check(
         &self,
-        primaries: &BTreeSet<NodeId>,
-        all: &BTreeSet<NodeId>,
+        primaries: &BTreeSet<MemberId>,
+        all: &BTreeSet<MemberId>,
         fallbacks: u8,
     ) -> Result<(), String> {
-        let counted =
-            count_machines(self.owners.nodes.iter().filter(|node| primaries.contains(node)));
-        let total = count_machines(all).min(counted + usize::from(fallbacks));
+        let counted = count_nodes(self.owners.nodes.iter().filter(|node| primaries.contains(node)));
+        let total = count_nodes(all).min(counted + usize::from(fallbacks));
         if self.primaries <= counted && self.total <= total {
             return Ok(());
         }
@@ -216,7 +215,7 @@ impl Coordinator {
     }
 
     #[expect(clippy::wildcard_enum_match_arm, reason = "no other message belongs to a quorum")]
-    fn record_received(&mut self, machine: &Node, from: NodeId, message: &Message, now: u64) {
+    fn record_received(&mut self, machine: &Node, from: MemberId, message: &Message, now: u64) {
         match message {
             Message::Forward(forward) => {
                 if let Some(quorum) = RequestedQuorum::of_write(machine, &forward.write, now) {
@@ -236,7 +235,7 @@ impl Coordinator {
         }
     }
 
-    fn record_response(&mut self, from: NodeId, id: RpcId, is_primary: bool) {
+    fn record_response(&mut self, from: MemberId, id: RpcId, is_primary: bool) {
         if let Some(&(token, sent)) = self.reads.get(&id) {
             let contact = self.contact(token, from);
             contact.read = contact.read.max(Some(sent));
@@ -244,7 +243,7 @@ impl Coordinator {
         }
     }
 
-    fn record_sent(&mut self, to: NodeId, message: &Message, now: u64) {
+    fn record_sent(&mut self, to: MemberId, message: &Message, now: u64) {
         if let Message::Fetch { id, request, .. } = message {
             self.reads.insert(*id, (request.key.token, now));
         } else if let Message::Hint { id, body: HintMessage::Fetch(request) } = message {
@@ -254,7 +253,7 @@ impl Coordinator {
         }
     }
 
-    fn contact(&mut self, token: u64, peer: NodeId) -> &mut PeerExchange {
+    fn contact(&mut self, token: u64, peer: MemberId) -> &mut PeerExchange {
         self.contacts.entry(token).or_default().entry(peer).or_default()
     }
 
@@ -273,7 +272,7 @@ impl World {
         &mut self,
         node: usize,
         machine: &Node,
-        to: NodeId,
+        to: MemberId,
         message: &Message,
     ) -> CheckResult {
         let coordinator = &mut self.observers[node].coordinator;
@@ -337,7 +336,7 @@ impl World {
         node: usize,
         quorum: &RequestedQuorum,
         kind: fn(&PeerExchange) -> Option<u64>,
-    ) -> BTreeSet<NodeId> {
+    ) -> BTreeSet<MemberId> {
         let contacts = self.observers[node].coordinator.contacts.get(&quorum.token.get());
         contacts
             .into_iter()
@@ -393,7 +392,7 @@ impl World {
         let site = &self.members[node].site;
         let [reading, other] = quorum.groups(config, site);
         let holders: BTreeSet<_> =
-            reply.durable_on.iter().map(|name| NodeId::from_name(name)).collect();
+            reply.durable_on.iter().map(|name| MemberId::from_name(name)).collect();
         let hinted = if quorum.is_sloppy { reply.hinted } else { 0 };
         for group in reading.iter().chain(&other) {
             group

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::node::Node;
 use quorate_model::versions::{Actor, OP_ID_RETENTION_MS, RETRIED_OPS_MAX};
-use quorate_ring::{ClusterVersion, NodeId};
+use quorate_ring::{ClusterVersion, MemberId};
 use quorate_runtime::effect::observability_event::Event;
 use quorate_wire::{Limit, OpIdParts, Request, Response};
 
@@ -34,7 +34,7 @@ pub struct MarkedRetries {
     /// For a replaced write: whether every coordinator that replaced it had applied its retry before.
     is_replaced_knowingly: BTreeMap<OpIndex, bool>,
     /// The nodes that were seen to use the newest cluster version, and when that was first true of all.
-    finalized: BTreeSet<NodeId>,
+    finalized: BTreeSet<MemberId>,
     finalized_at: Option<u64>,
 }
 

@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement, Ring};
+use quorate_ring::{ClusterConfig, MemberId, Partition, Phase, Placement, Ring};
 
 use super::{CheckResult, Violation};
 
@@ -24,7 +24,7 @@ pub struct RingHistory {
     /// How many changes of the number of shards have been completed, and how many aborted.
     pub(crate) shard_changes: [u64; 2],
     moving_since: u64,
-    directory_losses: BTreeMap<NodeId, DirectoryLoss>,
+    directory_losses: BTreeMap<MemberId, DirectoryLoss>,
 }
 
 /// The members' agreement that one member's data directory is lost.
@@ -103,14 +103,14 @@ impl RingHistory {
     /// Returns the agreed loss of a member's data directory, unless a new directory has replaced the
     /// lost one.
     #[must_use]
-    pub fn current_loss(&self, node: NodeId) -> Option<&DirectoryLoss> {
+    pub fn current_loss(&self, node: MemberId) -> Option<&DirectoryLoss> {
         self.directory_losses.get(&node).filter(|lost| lost.is_current)
     }
 
     /// Returns the latest loss of a member's data directory, even if a new directory has replaced the
     /// lost one.
     #[must_use]
-    pub fn latest_loss(&self, node: NodeId) -> Option<&DirectoryLoss> {
+    pub fn latest_loss(&self, node: MemberId) -> Option<&DirectoryLoss> {
         self.directory_losses.get(&node)
     }
 

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_model::storage::scan::token_of_store_key;
-use quorate_ring::{ChangePlan, ClusterConfig, NodeId, PartitionCount, Phase, Ring, Token};
+use quorate_ring::{ChangePlan, ClusterConfig, MemberId, PartitionCount, Phase, Ring, Token};
 use quorate_runtime::cluster::buckets::Catalogue;
 use quorate_wire::{PlanNode, RingPlan};
 
@@ -80,7 +80,7 @@ fn check_against_rings(plan: &RingPlan, old: &Ring, config: &ClusterConfig) -> R
     compare("the nodes", &plan.nodes.iter().map(|node| &node.name).collect(), &names)?;
     let ranges = u64::from(old.partitions().count().max(new.partitions().count()));
     for node in &plan.nodes {
-        let id = NodeId::from_name(&node.name);
+        let id = MemberId::from_name(&node.name);
         let [mut before, mut after, mut gained, mut lost] = [(); 4].map(|()| BTreeSet::new());
         for token in (0..ranges).map(|range| Token::new(range * (u64::MAX / ranges + 1))) {
             let [from, to] = [old, new].map(|ring| ring.partitions().partition_of_token(token).0);

@@ -19,7 +19,7 @@ use quorate_model::storage::{
     Table,
     data_dir_identity::{Identity, META_IDENTITY_KEY},
 };
-use quorate_ring::{ClusterConfig, Member, NodeId, Partition, Phase, Placement, Ring, Token};
+use quorate_ring::{ClusterConfig, Member, MemberId, Partition, Phase, Placement, Ring, Token};
 use quorate_runtime::{
     effect::observability_event::Event,
     message::{Message, anti_entropy::TreeMessage, hint::HintMessage, strong_paxos::StrongRequest},
@@ -33,7 +33,7 @@ const GUARANTEE: &str = "safety counts machines";
 /// The members that have responded to the announcements of a process.
 #[derive(Debug, Default)]
 pub(super) struct Witnesses {
-    responders: BTreeSet<NodeId>,
+    responders: BTreeSet<MemberId>,
     /// True once they have been a majority in some configuration of the process.
     have_sufficed: bool,
 }
@@ -102,7 +102,7 @@ impl World {
         &self,
         from: usize,
         config: &ClusterConfig,
-        to: NodeId,
+        to: MemberId,
         message: &Message,
     ) -> CheckResult {
         let Some(&to) = self.node_indexes.get(&to).filter(|_| self.options.has_shards()) else {
@@ -153,7 +153,7 @@ impl World {
         &mut self,
         process: usize,
         config: &ClusterConfig,
-        responder: Option<NodeId>,
+        responder: Option<MemberId>,
     ) {
         let witnesses = &mut self.observers[process].witnesses;
         if witnesses.have_sufficed || !self.options.has_shards() {

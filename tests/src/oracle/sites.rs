@@ -18,7 +18,7 @@ use quorate_model::{
     gc_epoch::GcEpoch,
     storage::{Command, RecordKey, Table, Write, change_log::LogPosition, secondary_index},
 };
-use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, RingEpoch};
+use quorate_ring::{ClusterConfig, MemberId, Partition, Phase, RingEpoch};
 use quorate_runtime::{
     cluster::buckets::Catalogue,
     message::{
@@ -52,7 +52,7 @@ pub struct SiteOracle {
     /// For each bucket, the sites that any configuration so far has named.
     allowed_sites: BTreeMap<BucketId, BTreeSet<String>>,
     /// The ring and GC epochs of each relayed write, by (coordinator, RPC id, destination site).
-    relayed: BTreeMap<(NodeId, RpcId, usize), (RingEpoch, GcEpoch)>,
+    relayed: BTreeMap<(MemberId, RpcId, usize), (RingEpoch, GcEpoch)>,
     /// Whether any placement's replica counts, or any bucket's placement, have changed.
     pub(crate) placement_changed: bool,
     pub(crate) rng: Rng,
@@ -269,7 +269,7 @@ impl World {
         &mut self,
         from: usize,
         machine: &Node,
-        to: NodeId,
+        to: MemberId,
         message: &Message,
     ) -> CheckResult {
         let (Some(to), true) = (self.node_index(to), self.options.sites.is_on()) else {

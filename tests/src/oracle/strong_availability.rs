@@ -5,7 +5,7 @@
 //! regardless of how many join or leave, or how many phases pass during the request. `expected_availability`
 //! determines which nodes are healthy.
 
-use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Token};
+use quorate_ring::{ClusterConfig, MemberId, Phase, Placement, Token};
 use quorate_wire::ErrorBody;
 
 use super::Violation;
@@ -19,9 +19,10 @@ pub fn has_majorities(
     config: &ClusterConfig,
     token: Token,
     placement: Placement,
-    healthy: &[NodeId],
+    healthy: &[MemberId],
 ) -> bool {
-    let votes = |node: &&NodeId| healthy.contains(node) && !config.is_suspended_for_rebuild(**node);
+    let votes =
+        |node: &&MemberId| healthy.contains(node) && !config.is_suspended_for_rebuild(**node);
     let old = config.old_ring.as_ref().filter(|_| config.phase != Phase::Stable);
     old.into_iter().chain([&config.ring]).all(|ring| {
         let owners = ring.owners(token, placement);

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_wire::Response;
 
 use super::{CheckResult, Violation};
@@ -38,7 +38,7 @@ impl World {
             return Ok(());
         }
         let ring = &self.rings.newest().ring;
-        let zone = |name: &String| Some(&ring.member(NodeId::from_name(name))?.zone);
+        let zone = |name: &String| Some(&ring.member(MemberId::from_name(name))?.zone);
         let zones: BTreeSet<_> = reply.stored_on.iter().map(zone).collect();
         let ignored = self.layout.owners[index_of(op.key)].iter().find(|replica| {
             zones.len() < usize::from(op.w)

@@ -13,7 +13,7 @@ use crate::{
 use bytes::Bytes;
 use quorate_model::storage::RecordKey;
 use quorate_ring::{
-    BucketPlacements, Change, ChangePlan, ClusterConfig, ClusterVersion, Member, NodeId,
+    BucketPlacements, Change, ChangePlan, ClusterConfig, ClusterVersion, Member, MemberId,
     PartitionCount, Placement, Ring, Shard, StagedChanges, Token,
 };
 use quorate_runtime::{
@@ -132,9 +132,11 @@ impl KeyLayout {
         )
     }
 
-    fn index(&self, id: NodeId) -> usize {
+    fn index(&self, id: MemberId) -> usize {
         let names = &mut self.names.iter();
-        names.position(|name| NodeId::from_name(name) == id).expect("the ring has no other members")
+        names
+            .position(|name| MemberId::from_name(name) == id)
+            .expect("the ring has no other members")
     }
 
     /// Updates the owners of all keys for a new ring. Former owners stay in `owner_names`, because
@@ -225,7 +227,7 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
         ..BucketOptions::default()
     };
     let most = ring.configured_replicas_max();
-    let author = NodeId::from_name("n1");
+    let author = MemberId::from_name("n1");
     catalogue
         .create(author, LWW_BUCKET, &options, ring)
         .expect("a bucket of that name and mode can be made");
@@ -288,7 +290,7 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
     catalogue
 }
 
-fn index_documents(catalogue: &mut Catalogue, author: NodeId) {
+fn index_documents(catalogue: &mut Catalogue, author: MemberId) {
     let index = IndexInfo {
         name: DOCUMENT_INDEX.to_owned(),
         pointer: format!("/{DOCUMENT_INDEX}"),
@@ -317,7 +319,7 @@ fn initial_ring(names: &[String], options: &Options) -> Ring {
     let homes = fencing_tokens::BUCKETS.into_iter().zip(&sites.home_site_counts);
     for (name, counts) in placements.into_iter().chain(overlap).chain(homes) {
         let counts = counts.parse().expect("the counts of a run are good");
-        staged.stage(NodeId::new(0), Change::Placement(name.to_owned(), counts));
+        staged.stage(MemberId::new(0), Change::Placement(name.to_owned(), counts));
     }
     let plan = ChangePlan::new(
         &ClusterConfig::initial(ring.clone()),

@@ -10,7 +10,7 @@ use quorate_model::{
     },
     versions::{VersionSet, strong::Round},
 };
-use quorate_ring::{NodeId, Placement, Token};
+use quorate_ring::{MemberId, Placement, Token};
 use quorate_runtime::{
     context::{Cx, Origin},
     message::{ReplicaKeyState, fetch_record::Fetch, hint::FetchHints},
@@ -29,7 +29,7 @@ pub(crate) struct ExplainOp {
     origin: Origin,
     record_key: RecordKey,
     /// The owners in order of preference.
-    owners: Vec<NodeId>,
+    owners: Vec<MemberId>,
     records: ScatterGather<Fetch>,
     hints: ScatterGather<FetchHints>,
     deadline: Instant,
@@ -84,12 +84,12 @@ impl ExplainOp {
             token,
             partition: partition.0,
             replicas: replicas.collect(),
-            fallbacks: fallbacks.map(|node| cx.cluster.node_name(node)).collect(),
+            fallbacks: fallbacks.map(|node| cx.cluster.member_name(node)).collect(),
             hints: self.hint_reports(cx),
         }
     }
 
-    fn replica_report(&self, cx: &Cx<'_>, node: NodeId) -> ReplicaReport {
+    fn replica_report(&self, cx: &Cx<'_>, node: MemberId) -> ReplicaReport {
         let state = match self.records.response(node).map(|fetched| &fetched.state) {
             None => CopyState::Silent,
             Some(ReplicaKeyState::Absent) => CopyState::Absent,
@@ -115,8 +115,8 @@ impl ExplainOp {
             for (owner, bytes) in &response.hints {
                 if let Ok(record) = format::decode(&self.record_key, bytes) {
                     reports.push(HintReport {
-                        holder: cx.cluster.node_name(holder),
-                        owner: cx.cluster.node_name(*owner),
+                        holder: cx.cluster.member_name(holder),
+                        owner: cx.cluster.member_name(*owner),
                         versions: client_versions(Some(&record.version_set)),
                         clock: version_vector_entries(Some(&record.version_set)),
                     });
@@ -158,14 +158,14 @@ impl Operation for ExplainOp {
 
 fn describe_stored_copy(
     cx: &Cx<'_>,
-    node: NodeId,
+    node: MemberId,
     state: CopyState,
     record: Option<&Record>,
 ) -> ReplicaReport {
     let suspect = record.is_some_and(|record| record.suspect);
     let version_set = record.map(|record| &record.version_set);
     ReplicaReport {
-        node: cx.cluster.node_name(node),
+        node: cx.cluster.member_name(node),
         state: if suspect { CopyState::Suspect } else { state },
         versions: client_versions(version_set),
         clock: version_vector_entries(version_set),
@@ -190,8 +190,10 @@ fn paxos_round_report(cx: &Cx<'_>, round: Round) -> RoundReport {
     RoundReport {
         epoch: round.epoch().get(),
         number: round.round_number(),
-        node: voter
-            .map_or_else(|| round.actor.uuid.to_string(), |voter| cx.cluster.node_name(voter.node)),
+        node: voter.map_or_else(
+            || round.actor.uuid.to_string(),
+            |voter| cx.cluster.member_name(voter.node),
+        ),
     }
 }
 

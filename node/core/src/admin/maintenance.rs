@@ -12,7 +12,7 @@ mod verify;
 
 use quorate_dynamo::interface::validate::invalid_argument_error;
 use quorate_gossip::Instant;
-use quorate_ring::{NodeId, Phase, ShardCount};
+use quorate_ring::{MemberId, Phase, ShardCount};
 use quorate_runtime::{
     cluster::{hybrid_clock::cluster_time_unknown_error, is_ring_member},
     context::{Cx, Origin},
@@ -158,15 +158,15 @@ fn accept_data_loss(
 
 /// Returns the shards of a node that are in the ring or up, in order. A further shard's name selects only
 /// that shard.
-fn find_shards_of_node(cx: &Cx<'_>, name: &str) -> Result<Vec<NodeId>, ErrorBody> {
-    let (cluster, node) = (&cx.cluster, NodeId::from_name(name));
+fn find_shards_of_node(cx: &Cx<'_>, name: &str) -> Result<Vec<MemberId>, ErrorBody> {
+    let (cluster, node) = (&cx.cluster, MemberId::from_name(name));
     if node != cluster.me && !cluster.is_known_node(node) {
         return Err(invalid_argument_error(format!(
             "there is no node {name:?}; see quorate cluster status"
         )));
     }
     let further = ShardCount::MAX.iter().skip(1).filter(|_| node_of(name) == name);
-    let further = further.map(|shard| NodeId::from_name(&shard.member_name(name))).filter(|id| {
+    let further = further.map(|shard| MemberId::from_name(&shard.member_name(name))).filter(|id| {
         is_ring_member(&cluster.config, *id) || (cluster.is_known_node(*id) && cluster.is_up(*id))
     });
     Ok([node].into_iter().chain(further).collect())
@@ -176,7 +176,7 @@ fn find_shards_of_node(cx: &Cx<'_>, name: &str) -> Result<Vec<NodeId>, ErrorBody
 fn call_shards<C: RpcRequest + Clone>(
     cx: &mut Cx<'_>,
     origin: Origin,
-    shards: Vec<NodeId>,
+    shards: Vec<MemberId>,
     call: &C,
     deadline: Instant,
     report: impl Fn(&Cx<'_>, Vec<&C::Reply>) -> Option<MaintenanceReply> + Send + 'static,
@@ -186,7 +186,7 @@ fn call_shards<C: RpcRequest + Clone>(
         let replies: Vec<_> = responses.responses().map(|(_, reply)| reply).collect();
         let silent = responses.pending_nodes().next().filter(|_| !replies.is_empty());
         let Some(reply) = responses.is_complete().then(|| report(cx, replies)).flatten() else {
-            let name = cx.cluster.node_name(silent.unwrap_or(first));
+            let name = cx.cluster.member_name(silent.unwrap_or(first));
             let others = silent.map_or("", |_| ", but the node's other shards have done as asked");
             let message = format!("{name} is not responding{others}; try again");
             return Response::Error(ErrorBody::new(ErrorCode::Unavailable, message));
@@ -204,7 +204,7 @@ fn merge_request_numbers(a: (u64, u64), b: (u64, u64)) -> (u64, u64) {
 
 fn report_compactions(cx: &Cx<'_>, responses: &ScatterGather<AskCompaction>) -> Response {
     let row = |node| CompactionStatus {
-        node: cx.cluster.machine_name(node),
+        node: cx.cluster.node_name(node),
         silent: !responses.has_responded(node),
         ..responses.response(node).cloned().unwrap_or_default()
     };
@@ -228,7 +228,7 @@ fn report_scrubs(cx: &Cx<'_>, responses: &ScatterGather<AskScrub>) -> Response {
     let row = |node| {
         let progress = responses.response(node).copied().unwrap_or_default();
         ScrubStatus {
-            node: cx.cluster.machine_name(node),
+            node: cx.cluster.node_name(node),
             silent: !responses.has_responded(node),
             wished: progress.requested,
             fulfilled: progress.fulfilled,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use litemap::LiteMap;
 use quorate_gossip::MemberState;
-use quorate_ring::{Member, NodeId, Partition, Ring};
+use quorate_ring::{Member, MemberId, Partition, Ring};
 use quorate_runtime::{
     cluster::{Cluster, hybrid_clock::HybridClock, is_ring_member},
     context::{Cx, Origin},
@@ -32,11 +32,11 @@ fn respond_with_status(cx: &Cx<'_>, responses: &ScatterGather<AskStatus>) -> Res
     let mut status =
         build_cluster_status(cx.cluster, cx.clock(), &|node| responses.response(node).cloned());
     for node in status.nodes.iter_mut().chain(&mut status.departed) {
-        node.is_observer = NodeId::from_name(&node.name) == cx.cluster.me;
+        node.is_observer = MemberId::from_name(&node.name) == cx.cluster.me;
     }
     let shares = ownership_ppm(&cx.cluster.ring);
     for node in &mut status.nodes {
-        node.owned_millionths = shares.get(&NodeId::from_name(&node.name)).copied().unwrap_or(0);
+        node.owned_millionths = shares.get(&MemberId::from_name(&node.name)).copied().unwrap_or(0);
     }
     Response::Status(status)
 }
@@ -49,7 +49,7 @@ pub(crate) fn locally_known_status(
     own: &NodeStatus,
 ) -> ClusterStatus {
     // In a large cluster, `can_reach` alone would hide that this node is isolated.
-    let unreachable: Vec<NodeId> = cluster.unreachable_members().collect();
+    let unreachable: Vec<MemberId> = cluster.unreachable_members().collect();
     build_cluster_status(cluster, clock, &|node| {
         if node == cluster.me {
             return Some(own.clone());
@@ -79,7 +79,7 @@ pub(crate) fn locally_known_status(
 fn clock_offset_ms(
     cluster: &Cluster,
     clock: &HybridClock,
-    node: NodeId,
+    node: MemberId,
     reported: Option<i64>,
 ) -> Option<i64> {
     if node == cluster.me {
@@ -92,7 +92,7 @@ fn clock_offset_ms(
 fn build_cluster_status(
     cluster: &Cluster,
     clock: &HybridClock,
-    report_of: &dyn Fn(NodeId) -> Option<NodeStatus>,
+    report_of: &dyn Fn(MemberId) -> Option<NodeStatus>,
 ) -> ClusterStatus {
     let mut nodes: Vec<NodeStatus> = Vec::new();
     let members = members(cluster);
@@ -166,7 +166,7 @@ pub(crate) fn recently_departed(cluster: &Cluster) -> impl Iterator<Item = &Memb
 /// Returns the former members that are known to be running, except those in `listed`.
 fn running_former_members(
     cluster: &Cluster,
-    report_of: &dyn Fn(NodeId) -> Option<NodeStatus>,
+    report_of: &dyn Fn(MemberId) -> Option<NodeStatus>,
     listed: &[NodeStatus],
 ) -> Vec<NodeStatus> {
     let pending = cluster.pending_members.values().map(|pending| &pending.member);
@@ -196,12 +196,12 @@ pub(crate) fn members(cluster: &Cluster) -> Vec<Member> {
     let other = cluster.second_ring.iter().flat_map(|ring| ring.members());
     let waiting = cluster.pending_members.values().map(|pending| &pending.member);
     let all = ring.chain(other).chain(waiting);
-    let all: LiteMap<NodeId, &Member> = all.map(|member| (member.id, member)).collect();
+    let all: LiteMap<MemberId, &Member> = all.map(|member| (member.id, member)).collect();
     all.values().copied().map(|member| cluster.member_with_current_address(member)).collect()
 }
 
 /// Returns the members from which a report expects a response: all but the unadmitted and the former ones.
-pub(crate) fn nodes_to_poll(cluster: &Cluster) -> Vec<NodeId> {
+pub(crate) fn nodes_to_poll(cluster: &Cluster) -> Vec<MemberId> {
     let members = members(cluster).into_iter().map(|member| member.id);
     members
         .filter(|node| !cluster.is_unadmitted(*node) && !cluster.is_out_of_service(*node))
@@ -209,14 +209,14 @@ pub(crate) fn nodes_to_poll(cluster: &Cluster) -> Vec<NodeId> {
 }
 
 /// True if the node has left the ring in an orderly way.
-pub(crate) fn has_left_ring(cluster: &Cluster, node: NodeId) -> bool {
+pub(crate) fn has_left_ring(cluster: &Cluster, node: MemberId) -> bool {
     let pending = cluster.pending_members.get(&node);
     pending.is_some_and(|pending| pending.has_left)
 }
 
 /// Returns whether a live node is joining, leaving or staying, by comparing the ring that serves
 /// reads with the newest ring.
-fn ring_membership_state(cluster: &Cluster, node: NodeId) -> NodeState {
+fn ring_membership_state(cluster: &Cluster, node: MemberId) -> NodeState {
     let is_in = |ring: &Ring| ring.member(node).is_some();
     match (is_in(&cluster.ring), is_in(&cluster.config.ring)) {
         (true, true) => NodeState::Up,
@@ -230,10 +230,10 @@ fn ring_membership_state(cluster: &Cluster, node: NodeId) -> NodeState {
 
 /// Returns each owner's share of its site's partition replicas, in millionths. Counts at most three replicas
 /// of each partition.
-fn ownership_ppm(ring: &Ring) -> BTreeMap<NodeId, u32> {
+fn ownership_ppm(ring: &Ring) -> BTreeMap<MemberId, u32> {
     let mut shares = BTreeMap::new();
     for site in ring.sites() {
-        let mut owned: BTreeMap<NodeId, u64> = BTreeMap::new();
+        let mut owned: BTreeMap<MemberId, u64> = BTreeMap::new();
         for partition in (0..ring.partitions().count()).map(Partition) {
             for node in ring.preference_list(site, partition, 3) {
                 *owned.entry(*node).or_default() += 1;

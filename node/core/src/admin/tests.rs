@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_model::{gc_epoch::GcEpoch, key::store_key_successor, storage::RecordKey};
 use quorate_ring::{NodeUuid, Ring};
 use quorate_runtime::{
-    fixtures::{member, node_id, ring_change_config, ring_for},
+    fixtures::{member, member_id, ring_change_config, ring_for},
     message::{
         Message, ReplicaKeyState,
         hint::{HintMessage, StoredHints},
@@ -64,7 +64,7 @@ fn listing_contacts_all_replicas_of_partition_with_large_n() {
     let config = config.switch_reads_to_new_ring(uuid).complete_ring_change(uuid);
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
     let options = BucketOptions { n: Some(9), ..BucketOptions::default() };
-    catalogue.create(node_id(2), "wide", &options, &ring_for(9)).unwrap();
+    catalogue.create(member_id(2), "wide", &options, &ring_for(9)).unwrap();
     fixture.adopt_config(&config.with_buckets(catalogue.to_bytes().into(), String::new()));
     fixture.request(Request::Keys(KeysRequest {
         bucket: "wide".to_owned(),
@@ -116,7 +116,7 @@ fn explain_waits_for_hints_of_other_members() {
         if let Message::Hint { id, .. } = message {
             let body = HintMessage::Fetched(StoredHints {
                 complete: true,
-                hints: vec![(node_id(1), fixture.record_written_by_peer("cart", "milk"))],
+                hints: vec![(member_id(1), fixture.record_written_by_peer("cart", "milk"))],
                 gc_epoch: GcEpoch::ZERO,
             });
             fixture.receive_from(from, Message::Hint { id, body });

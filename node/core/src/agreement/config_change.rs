@@ -14,7 +14,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use quorate_gossip::Instant;
-use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch};
+use quorate_ring::{ClusterConfig, MemberId, Phase, RingEpoch};
 use quorate_runtime::{
     cluster::{buckets::Catalogue, is_ring_member},
     context::{Cx, Origin},
@@ -44,7 +44,7 @@ pub(crate) enum ConfigChange {
     Access(AccessChange),
     /// Raises the cluster version. The `raised` nodes have already raised their data directory versions.
     Version {
-        raised: BTreeSet<NodeId>,
+        raised: BTreeSet<MemberId>,
     },
     /// Records that all nodes have adopted `epoch`, in which the client's change stopped writes to `bucket`.
     WritesStopped {
@@ -221,7 +221,7 @@ impl ConfigChangeOp {
     }
 
     /// Returns the other nodes that serve clients, and have not confirmed the chosen configuration.
-    fn unconfirmed_nodes(&self, cx: &Cx<'_>) -> BTreeSet<NodeId> {
+    fn unconfirmed_nodes(&self, cx: &Cx<'_>) -> BTreeSet<MemberId> {
         let mut nodes = serving_nodes(cx);
         nodes.retain(|node| *node != cx.cluster.me && !self.confirmations.has_responded(*node));
         nodes
@@ -347,7 +347,7 @@ impl ConfigChangeOp {
 }
 
 /// Returns the nodes that may serve clients: those in the old or the new ring, and those outside.
-pub(super) fn serving_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
+pub(super) fn serving_nodes(cx: &Cx<'_>) -> BTreeSet<MemberId> {
     let config = &cx.cluster.config;
     let members =
         config.members_of_either_ring().into_iter().filter(|node| is_ring_member(config, *node));

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use quorate_dynamo::replica_side::resend_after_stale_epoch;
 use quorate_model::storage::RecordKey;
-use quorate_ring::{ClusterConfig, NodeId, RingEpoch, Token};
+use quorate_ring::{ClusterConfig, MemberId, RingEpoch, Token};
 use quorate_runtime::{
     cluster::is_ring_member,
     context::Cx,
@@ -33,12 +33,12 @@ const POSTPONED_MESSAGES_MAX: usize = 4_096;
 /// The messages and writes that a change of the configuration has interrupted.
 #[derive(Debug, Default)]
 pub(crate) struct EpochFencing {
-    postponed: VecDeque<(NodeId, Message)>,
+    postponed: VecDeque<(MemberId, Message)>,
     /// Peers' writes that were in progress here when this node adopted a new configuration. They must not be
     /// acknowledged if their key has moved. The value is the number of copies of the request received.
-    fenced_writes: BTreeMap<(NodeId, RpcId), u32>,
+    fenced_writes: BTreeMap<(MemberId, RpcId), u32>,
     /// This node's messages that peers rejected because they have a newer cluster configuration.
-    rejected: Vec<(NodeId, RpcId)>,
+    rejected: Vec<(MemberId, RpcId)>,
 }
 
 impl EpochFencing {
@@ -47,7 +47,7 @@ impl EpochFencing {
     pub(crate) fn admit_message_by_epoch(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         message: &Message,
     ) -> bool {
         if let Some(id) = stale_dropped_bucket_read_id(cx, message) {
@@ -139,7 +139,7 @@ impl EpochFencing {
     }
 
     /// Keeps a message until this node has the sender's newer configuration, and asks the sender for it.
-    fn postpone_message(&mut self, cx: &mut Cx<'_>, from: NodeId, message: &Message) {
+    fn postpone_message(&mut self, cx: &mut Cx<'_>, from: MemberId, message: &Message) {
         if self.postponed.len().is_multiple_of(64) {
             cx.send_ring_message(from, RpcId(0), RingMessage::FetchConfig);
         }
@@ -154,7 +154,7 @@ impl EpochFencing {
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
-        from: NodeId,
+        from: MemberId,
         id: RpcId,
         bytes: &Bytes,
     ) -> Option<ClusterConfig> {
@@ -184,12 +184,12 @@ impl EpochFencing {
 
     /// Takes this node's messages that peers rejected because it did not know the current
     /// configuration yet.
-    pub(crate) fn take_messages_to_resend(&mut self) -> Vec<(NodeId, RpcId)> {
+    pub(crate) fn take_messages_to_resend(&mut self) -> Vec<(MemberId, RpcId)> {
         std::mem::take(&mut self.rejected)
     }
 
     /// Takes the peers' messages that were postponed until a newer configuration is in force.
-    pub(crate) fn take_postponed_messages(&mut self) -> VecDeque<(NodeId, Message)> {
+    pub(crate) fn take_postponed_messages(&mut self) -> VecDeque<(MemberId, Message)> {
         std::mem::take(&mut self.postponed)
     }
 
@@ -198,7 +198,7 @@ impl EpochFencing {
     pub(crate) fn is_write_fenced(
         &mut self,
         cx: &Cx<'_>,
-        node: NodeId,
+        node: MemberId,
         id: RpcId,
         record_key: &RecordKey,
     ) -> bool {
@@ -209,7 +209,7 @@ impl EpochFencing {
 
     /// True if a peer's write was in progress when this node adopted the current configuration. Call
     /// it once per response to the write: it consumes an entry of `fenced_writes`.
-    fn take_fenced_write(&mut self, node: NodeId, id: RpcId) -> bool {
+    fn take_fenced_write(&mut self, node: MemberId, id: RpcId) -> bool {
         let Some(count) = self.fenced_writes.get_mut(&(node, id)) else {
             return false;
         };

@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 
 use quorate_gossip::Instant;
-use quorate_ring::{ClusterConfig, ClusterVersion, NodeId};
+use quorate_ring::{ClusterConfig, ClusterVersion, MemberId};
 use quorate_runtime::{
     context::{Cx, Origin},
     message::rpc::{AskStatus, RaiseDataDirVersion},
@@ -57,7 +57,7 @@ pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin, timeout_ms: u32) {
 }
 
 /// Returns the nodes that must take part. Former members that are down are exempt: they may never return.
-fn required_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
+fn required_nodes(cx: &Cx<'_>) -> BTreeSet<MemberId> {
     let mut nodes = serving_nodes(cx);
     nodes.retain(|node| cx.cluster.is_up(*node) || !has_left_ring(cx.cluster, *node));
     let former = recently_departed(cx.cluster).map(|member| member.id);
@@ -68,7 +68,7 @@ fn required_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
 /// Returns the configuration with the new cluster version. Fails if a node not in `raised` has joined.
 pub(super) fn plan_finalized_config(
     cx: &Cx<'_>,
-    raised: &BTreeSet<NodeId>,
+    raised: &BTreeSet<MemberId>,
 ) -> Result<(ClusterConfig, ConfigChangeReply), ErrorBody> {
     let missing = cx.cluster.node_names(required_nodes(cx).difference(raised).copied());
     if !missing.is_empty() {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_model::storage::{Write, cluster_state::META_PAXOS_ACCEPTOR_KEY};
-use quorate_ring::{NodeId, RingEpoch};
+use quorate_ring::{MemberId, RingEpoch};
 use quorate_runtime::{
     context::Cx,
     effect::outbox::AfterPersistAction,
@@ -95,7 +95,7 @@ impl PaxosDriver {
             boot: identity.incarnations.newest().1,
         };
         let voters = cx.cluster.config.voters.iter().map(|voter| voter.node);
-        let voters: Vec<NodeId> = voters.collect();
+        let voters: Vec<MemberId> = voters.collect();
         let quorum = votes_needed(cx, voters.len());
         let until = deadline
             .unwrap_or_else(|| cx.now.mono + timeout_for_cluster_size(cx, PROPOSAL_TIMEOUT));
@@ -127,7 +127,7 @@ impl PaxosDriver {
     pub(super) fn vote(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         epoch: RingEpoch,
         ballot: Ballot,
         value: Option<Bytes>,
@@ -159,7 +159,7 @@ impl PaxosDriver {
     pub(super) fn on_vote(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         epoch: RingEpoch,
         ballot: Ballot,
         vote: Vote,
@@ -249,7 +249,7 @@ impl PaxosDriver {
     }
 
     /// In a large cluster, restarts this node's timers for proposing, so as not to compete with `rival`.
-    pub(super) fn yield_to_rival_proposer(&mut self, cx: &Cx<'_>, rival: NodeId) {
+    pub(super) fn yield_to_rival_proposer(&mut self, cx: &Cx<'_>, rival: MemberId) {
         if rival == cx.cluster.me || !cx.cluster.is_too_large_for_all_to_all() {
             return;
         }

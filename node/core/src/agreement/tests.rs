@@ -5,7 +5,7 @@
 use quorate_model::storage::{Completion, IoId};
 use quorate_ring::{ConfigVoter, NodeUuid, RingEpoch};
 use quorate_runtime::{
-    fixtures::{node_id, shared_state},
+    fixtures::{member_id, shared_state},
     message::{Message, RpcId, config_paxos::Ballot, ring_change::RingMessage},
 };
 
@@ -17,7 +17,7 @@ fn member_ignores_second_cluster_config_with_higher_epoch() {
     fixture.register_data_directories();
     let before = fixture.config();
     let voters = [2, 3]
-        .map(|number| ConfigVoter { node: node_id(number), uuid: NodeUuid::new(number as u128) });
+        .map(|number| ConfigVoter { node: member_id(number), uuid: NodeUuid::new(number as u128) });
     let second = shared_state(3).cluster.config.with_data_dir_ids(&voters, String::new());
     let second = (0..9).fold(second, |config, _| config.with_access_rules(Vec::new()));
     fixture.adopt_config(&second);

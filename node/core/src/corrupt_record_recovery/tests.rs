@@ -7,10 +7,10 @@ use quorate_model::{
     gc_epoch::GcEpoch,
     storage::{Table, Write, lost_range::LostTokenRange},
 };
-use quorate_ring::{NodeId, NodeUuid};
+use quorate_ring::{MemberId, NodeUuid};
 use quorate_runtime::{
     effect::observability_event::Event,
-    fixtures::{node_id, ring_change_config},
+    fixtures::{member_id, ring_change_config},
     message::{
         Message, ReplicaKeyState, RpcId, WriteAck,
         fetch_record::{Fetch, FetchReply},
@@ -22,7 +22,7 @@ use crate::node::fixture::Fixture;
 const CORRUPT_BYTES: Bytes = Bytes::from_static(b"rotten");
 
 /// Takes the requests for full records that the node's recovery has sent.
-fn take_fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
+fn take_fetches(fixture: &mut Fixture) -> Vec<(MemberId, RpcId)> {
     fixture.take_sent_messages(|message| match message {
         Message::Fetch { id, request: Fetch { digest_threshold: None, .. }, .. } => Some(*id),
         _ => None,
@@ -62,7 +62,7 @@ fn take_responses(fixture: &mut Fixture) -> Vec<(ReplicaKeyState, bool)> {
     responses.into_iter().map(|(_, response)| response).collect()
 }
 
-fn respond(fixture: &mut Fixture, (from, id): (NodeId, RpcId), state: ReplicaKeyState) {
+fn respond(fixture: &mut Fixture, (from, id): (MemberId, RpcId), state: ReplicaKeyState) {
     let fetched = Message::Fetched {
         id,
         reply: FetchReply {
@@ -110,7 +110,7 @@ fn recovery_waits_until_all_replicas_are_up() {
     let mut fixture = Fixture::new(3);
     let key = fixture.find_owned_or_unowned_key(true);
     fixture.store_raw_record(&key, CORRUPT_BYTES);
-    fixture.stop_peer(node_id(3));
+    fixture.stop_peer(member_id(3));
     read(&mut fixture, &key);
     assert!(take_fetches(&mut fixture).is_empty(), "n3 may have more");
     fixture.restart_peers();
@@ -145,7 +145,7 @@ fn record_written_over_corrupt_one_is_flagged_as_possibly_incomplete() {
 }
 
 /// Starts a write with W = 2 that only this node has stored. Returns its request and its messages.
-fn start_write(fixture: &mut Fixture, key: &str) -> (u64, Vec<(NodeId, RpcId)>) {
+fn start_write(fixture: &mut Fixture, key: &str) -> (u64, Vec<(MemberId, RpcId)>) {
     let request = fixture.put(key, |_| {});
     assert!(fixture.stored_record(key).is_some());
     (request, fixture.take_replicate_messages())

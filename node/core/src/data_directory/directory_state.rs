@@ -17,7 +17,7 @@ use quorate_model::storage::{
     lost_range::{LostTokenRange, is_in_lost_range},
     stale_record_quarantine::{self, QuarantineKey},
 };
-use quorate_ring::{NodeId, NodeUuid, RingEpoch};
+use quorate_ring::{MemberId, NodeUuid, RingEpoch};
 use quorate_runtime::replica::Replica;
 use quorate_wire::QuarantineReason;
 
@@ -48,13 +48,13 @@ impl DirectoryTrustState {
     }
 
     /// The uuid of the data directory that a member last announced.
-    pub(crate) fn last_announced_uuid(&self, node: NodeId) -> Option<NodeUuid> {
+    pub(crate) fn last_announced_uuid(&self, node: MemberId) -> Option<NodeUuid> {
         self.registration.incarnation_table.latest_data_dir_uuid(node)
     }
 
     /// Returns the uuid of a member's data directory, if the member has never announced another
     /// one.
-    pub(crate) fn member_uuid_if_never_changed(&self, node: NodeId) -> Option<NodeUuid> {
+    pub(crate) fn member_uuid_if_never_changed(&self, node: MemberId) -> Option<NodeUuid> {
         self.registration.incarnation_table.sole_data_dir_uuid(node)
     }
 
@@ -110,13 +110,13 @@ pub(crate) struct PeerRegistration {
     /// The data directory's identity (uuid, boot counter, incarnations) as stored on disk.
     pub(crate) stored_identity: Identity,
     /// Members that have confirmed to this process that its data directory is no copy or rollback.
-    pub(crate) confirmed_by: BTreeSet<NodeId>,
+    pub(crate) confirmed_by: BTreeSet<MemberId>,
     /// The initial members for which a new cluster no longer waits; see `formation`.
-    pub(crate) agreed_to_form: BTreeSet<NodeId>,
+    pub(crate) agreed_to_form: BTreeSet<MemberId>,
     /// When this process last announced itself to each member. Used only in large clusters.
-    pub(crate) announced_at: LiteMap<NodeId, Instant>,
+    pub(crate) announced_at: LiteMap<MemberId, Instant>,
     /// Members whose last response said that their copies count towards read quorums.
-    pub(crate) serving_reads: BTreeSet<NodeId>,
+    pub(crate) serving_reads: BTreeSet<MemberId>,
     /// The newest ring epoch that a member has reported.
     pub(crate) newest_epoch: RingEpoch,
     /// The data directory's previous uuid, which this process abandoned when a member rejected it.
@@ -126,7 +126,7 @@ pub(crate) struct PeerRegistration {
     pub(crate) incarnation_due: Instant,
     pub(crate) last_write_count: u64,
     /// The next announcement gossips the `incarnation_table` entries of the members after this one.
-    pub(crate) gossip_cursor: NodeId,
+    pub(crate) gossip_cursor: MemberId,
 }
 
 impl PeerRegistration {
@@ -150,7 +150,7 @@ impl PeerRegistration {
             next_announce_at: now,
             incarnation_due: now + ANNOUNCE_INTERVAL,
             last_write_count: 0,
-            gossip_cursor: NodeId::new(0),
+            gossip_cursor: MemberId::new(0),
         }
     }
 

@@ -9,7 +9,7 @@
 //!
 //! Not decided here: how a member that joined later stops a second cluster (`double_bootstrap`).
 
-use quorate_ring::{NodeId, RingEpoch};
+use quorate_ring::{MemberId, RingEpoch};
 use quorate_runtime::cluster::{Cluster, has_formed};
 use quorate_wire::{ConditionKind, ErrorBody, ErrorCode, Limit, NodeCondition};
 
@@ -25,7 +25,7 @@ impl DirectoryTrustState {
     pub(super) fn record_member_epoch(
         &mut self,
         cluster: &Cluster,
-        member: NodeId,
+        member: MemberId,
         epoch: RingEpoch,
     ) {
         if !has_formed(&cluster.config) && epoch <= cluster.config.epoch {
@@ -34,14 +34,14 @@ impl DirectoryTrustState {
     }
 
     /// Lets the cluster form without a response from any shard of `node`.
-    pub(crate) fn bootstrap_without(&mut self, cluster: &Cluster, node: NodeId) {
+    pub(crate) fn bootstrap_without(&mut self, cluster: &Cluster, node: MemberId) {
         let members = cluster.config.voters.iter().map(|voter| voter.node);
-        let shards = members.filter(|member| member.shares_machine_with(node));
+        let shards = members.filter(|member| member.shares_node_with(node));
         self.registration.agreed_to_form.extend(shards);
     }
 
     /// Returns the initial members that have yet to agree. Empty once the cluster has formed.
-    fn awaited_members(&self, cluster: &Cluster) -> impl Iterator<Item = NodeId> {
+    fn awaited_members(&self, cluster: &Cluster) -> impl Iterator<Item = MemberId> {
         let voters = if has_formed(&cluster.config) { &[] } else { &cluster.config.voters[..] };
         let members = voters.iter().map(|voter| voter.node);
         members.filter(move |member| {
@@ -87,7 +87,7 @@ impl DirectoryTrustState {
             let rest = names.split_off(LISTED_NODES_MAX).len();
             names.push(format!("and {rest} more"));
         }
-        let (me, names) = (cluster.machine_name(cluster.me), names.join(", "));
+        let (me, names) = (cluster.node_name(cluster.me), names.join(", "));
         let problem = format!(
             "{me} waits for {names}: a cluster forms only when every initial member has \
              responded, because any of them may still have its data"

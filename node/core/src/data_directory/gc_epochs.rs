@@ -9,7 +9,7 @@ use quorate_model::{
     gc_epoch::GcEpoch,
     storage::{Write, gc_epochs::META_GC_EPOCHS_KEY},
 };
-use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch};
+use quorate_ring::{ClusterConfig, MemberId, Phase, RingEpoch};
 use quorate_runtime::{
     cluster::is_ring_member,
     context::Cx,
@@ -174,7 +174,7 @@ fn may_have_missed_change(before: &ClusterConfig, after: &ClusterConfig) -> bool
 /// falls. If the members that only `after` suspends explain the whole rise, there was no other suspension.
 /// This holds whatever has happened to the node's own directory. A forced configuration may continue another
 /// history, whose count is not comparable, but it also changes the rings.
-fn is_same_suspension(before: &ClusterConfig, after: &ClusterConfig, node: NodeId) -> bool {
+fn is_same_suspension(before: &ClusterConfig, after: &ClusterConfig, node: MemberId) -> bool {
     let voters = after.voters.iter().map(|voter| voter.node);
     let added = voters.filter(|voter| {
         after.is_suspended_for_rebuild(*voter) && !before.is_suspended_for_rebuild(*voter)
@@ -192,7 +192,7 @@ fn is_same_suspension(before: &ClusterConfig, after: &ClusterConfig, node: NodeI
 fn newly_suspends_member(
     before: &ClusterConfig,
     after: &ClusterConfig,
-    node: Option<NodeId>,
+    node: Option<MemberId>,
 ) -> bool {
     let has_missed_some = may_have_missed_change(before, after);
     let mut voters = after.voters.iter().map(|voter| voter.node);

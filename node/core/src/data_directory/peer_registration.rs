@@ -35,7 +35,7 @@ use quorate_model::storage::{
         process_state::ProcessLifecycleState,
     },
 };
-use quorate_ring::{NodeId, NodeUuid, Shard};
+use quorate_ring::{MemberId, NodeUuid, Shard};
 use quorate_runtime::{
     cluster::is_ring_member,
     context::Cx,
@@ -67,11 +67,11 @@ const INDEPENDENT_ZONES_MIN: usize = 3;
 
 /// Returns the members that can vouch for this member's data directory: those on other nodes. Shards that a
 /// lower number of shards has taken out of the ring are stopped, and would prevent a majority.
-fn witnesses(cx: &Cx<'_>) -> Vec<NodeId> {
+fn witnesses(cx: &Cx<'_>) -> Vec<MemberId> {
     let config = &cx.cluster.config;
     let is_first = |id| config.member(id).is_some_and(|member| member.shard == Shard::FIRST);
     let mut members = config.members_of_either_ring();
-    members.retain(|id| !id.shares_machine_with(cx.cluster.me));
+    members.retain(|id| !id.shares_node_with(cx.cluster.me));
     members.retain(|id| is_ring_member(config, *id) || is_first(*id));
     members
 }
@@ -79,20 +79,20 @@ fn witnesses(cx: &Cx<'_>) -> Vec<NodeId> {
 impl PeerRegistration {
     /// True if the members that have confirmed the data directory include one that knows its last registered
     /// state, even if this node's whole zone was rolled back. `others` are its [`witnesses`].
-    fn may_allocate_dots(&self, cx: &Cx<'_>, others: &[NodeId]) -> bool {
-        let has_majority = |nodes: &[NodeId]| {
+    fn may_allocate_dots(&self, cx: &Cx<'_>, others: &[MemberId]) -> bool {
+        let has_majority = |nodes: &[MemberId]| {
             let confirmed = nodes.iter().filter(|node| self.confirmed_by.contains(node));
             nodes.is_empty() || Self::majority_size(nodes.len()) <= confirmed.count()
         };
         let config = &cx.cluster.config;
-        let zone_of = |node: &NodeId| {
+        let zone_of = |node: &MemberId| {
             let member =
                 config.ring.member(*node).or_else(|| config.old_ring.as_ref()?.member(*node));
             member.map(|member| (&member.site, &member.zone))
         };
         has_majority(others) && {
             let own = zone_of(&cx.cluster.me);
-            let outside: Vec<NodeId> =
+            let outside: Vec<MemberId> =
                 others.iter().copied().filter(|node| zone_of(node) != own).collect();
             let other_zones: BTreeSet<_> = outside.iter().map(zone_of).collect();
             other_zones.len() + 1 < INDEPENDENT_ZONES_MIN || has_majority(&outside)
@@ -104,7 +104,7 @@ impl PeerRegistration {
     fn limit_announcements_in_flight(
         &mut self,
         cx: &mut Cx<'_>,
-        missing: &mut Vec<NodeId>,
+        missing: &mut Vec<MemberId>,
         factor: usize,
     ) {
         let now = cx.now.mono;
@@ -152,7 +152,7 @@ impl DirectoryTrustState {
             !self.registration.confirmed_by.contains(node)
                 || self.should_poll_peer_readiness(cx, **node)
         });
-        let mut missing: Vec<NodeId> = missing.copied().collect();
+        let mut missing: Vec<MemberId> = missing.copied().collect();
         let settled = self.registration.is_accepted_by_members()
             && missing.iter().all(|node| !cx.cluster.is_up(*node));
         if settled {
@@ -214,13 +214,13 @@ impl DirectoryTrustState {
     }
 
     /// All other members of the ring, including those that are joining or leaving it.
-    fn other_members(cx: &Cx<'_>) -> Vec<NodeId> {
+    fn other_members(cx: &Cx<'_>) -> Vec<MemberId> {
         let mut others = cx.cluster.config.members_of_either_ring();
         others.retain(|node| *node != cx.cluster.me);
         others
     }
 
-    pub(crate) fn announce_directory(&mut self, cx: &mut Cx<'_>, to: NodeId) {
+    pub(crate) fn announce_directory(&mut self, cx: &mut Cx<'_>, to: MemberId) {
         let registration = &mut self.registration;
         let known =
             registration.incarnation_table.iter_wrapping_after_member(registration.gossip_cursor);
@@ -243,7 +243,7 @@ impl DirectoryTrustState {
     pub(crate) fn handle_announcement(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         announcement: &DataDirAnnouncement,
         previous_uuid: Option<NodeUuid>,
         entries: &[KnownIncarnation],
@@ -298,7 +298,7 @@ impl DirectoryTrustState {
         &mut self,
         cx: &mut Cx<'_>,
         version: u64,
-        to: NodeId,
+        to: MemberId,
         response: Message,
     ) {
         let durable = &mut self.registration.table_versions.1;
@@ -319,7 +319,7 @@ impl DirectoryTrustState {
     pub(crate) fn on_announce_response(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         response: DataDirAnnounceResponse,
     ) {
         let DataDirAnnounceResponse {
@@ -391,7 +391,7 @@ impl DirectoryTrustState {
     pub(crate) fn update_registration_state(&mut self, cx: &mut Cx<'_>) {
         let others = Self::other_members(cx);
         let registration = &self.registration;
-        let has_confirmed = |node: &&NodeId| registration.confirmed_by.contains(node);
+        let has_confirmed = |node: &&MemberId| registration.confirmed_by.contains(node);
         // Count only the configuration's Paxos voters: nodes that have left the ring, or failed to
         // join it, may be permanently gone.
         let voters = cx.cluster.config.voters.iter().map(|voter| &voter.node);

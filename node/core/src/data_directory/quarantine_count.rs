@@ -13,7 +13,7 @@ use quorate_model::{
         stale_record_quarantine::{QUARANTINE_KEY_RANGE_END, QUARANTINE_PREFIX, QuarantineKey},
     },
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::Cx,
     effect::outbox::{AfterPersistAction, ScanPurpose},
@@ -36,7 +36,7 @@ impl DirectoryTrustState {
     pub(crate) fn drop_quarantined(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         id: RpcId,
         ids: Vec<Bytes>,
     ) {
@@ -59,7 +59,7 @@ impl DirectoryTrustState {
     pub(crate) fn on_quarantined_dropped(
         &mut self,
         cx: &mut Cx<'_>,
-        to: NodeId,
+        to: MemberId,
         id: RpcId,
         count: u64,
     ) {

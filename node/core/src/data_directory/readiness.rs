@@ -7,7 +7,7 @@
 //!
 //! Not decided here: whether a process is registered (`registration`).
 
-use quorate_ring::{NodeId, NodeUuid};
+use quorate_ring::{MemberId, NodeUuid};
 use quorate_runtime::{cluster::has_formed, context::Cx};
 
 use crate::data_directory::directory_state::DirectoryTrustState;
@@ -30,11 +30,11 @@ impl DirectoryTrustState {
         let is_registered =
             self.registration.may_serve() && (!is_bootstrapping || cx.must_rebuild_local_data());
         let registration = &self.registration;
-        let counts = |node: &NodeId| registration.serving_reads.contains(node);
+        let counts = |node: &MemberId| registration.serving_reads.contains(node);
         let has_quorum = is_registered
             && cx.has_sampled_clock_majority()
             && Self::is_ring_or_site_majority(cx, counts, cx.replica.counts_for_read_quorum());
-        let has_confirmed = |node: &NodeId| registration.confirmed_by.contains(node);
+        let has_confirmed = |node: &MemberId| registration.confirmed_by.contains(node);
         let lacks_majority =
             waited(wait) && !Self::is_ring_or_site_majority(cx, has_confirmed, true);
         // The buckets are part of the cluster configuration, so ours must be as new as any member's.
@@ -45,7 +45,7 @@ impl DirectoryTrustState {
     /// True if this node should send its ring to the initial member `node`, although it is not ready. After a
     /// total loss, the operator lets one node create the cluster anew, and the others wait for its ring. The
     /// delay lets a running cluster reject this node first.
-    pub(crate) fn needs_member_to_form(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+    pub(crate) fn needs_member_to_form(&self, cx: &Cx<'_>, node: MemberId) -> bool {
         !has_formed(&cx.cluster.config)
             && cx.cluster.config.ring.member(node).is_some()
             && self.registration.started_at + cx.limits.registration_wait <= cx.now.mono
@@ -55,7 +55,7 @@ impl DirectoryTrustState {
     /// alone. `counts_self` says whether to count this node.
     fn is_ring_or_site_majority(
         cx: &Cx<'_>,
-        counts_peer: impl Fn(&NodeId) -> bool,
+        counts_peer: impl Fn(&MemberId) -> bool,
         counts_self: bool,
     ) -> bool {
         let members = cx.cluster.config.ring.members();
@@ -68,7 +68,7 @@ impl DirectoryTrustState {
 
     /// Returns true if this node should ask `node` again: this node is not ready, and `node` last
     /// reported that its copies do not count towards quorums.
-    pub(crate) fn should_poll_peer_readiness(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+    pub(crate) fn should_poll_peer_readiness(&self, cx: &Cx<'_>, node: MemberId) -> bool {
         !cx.cluster.ready && !self.registration.serving_reads.contains(&node)
     }
 }

@@ -7,7 +7,7 @@ use quorate_model::storage::data_dir_identity::{
 };
 use quorate_ring::{ClusterConfig, ConfigVoter, NodeUuid, RingEpoch};
 use quorate_runtime::{
-    fixtures::{OWN_UUID, node_id},
+    fixtures::{OWN_UUID, member_id},
     message::{
         DataDirAnnounceResponse, Message, RpcId, WriteAck,
         fetch_record::Fetch,
@@ -55,7 +55,7 @@ fn newest_incarnation(fixture: &Fixture) -> (u64, u64) {
 
 /// Returns the configuration after `config` that names `uuid` as the node's data directory.
 fn config_with_uuid(config: &ClusterConfig, uuid: NodeUuid) -> ClusterConfig {
-    let voter = ConfigVoter { node: node_id(1), uuid };
+    let voter = ConfigVoter { node: member_id(1), uuid };
     config.with_data_dir_ids(&[voter], "named".to_owned())
 }
 
@@ -226,7 +226,7 @@ fn proposes_config(fixture: &mut Fixture) -> bool {
 fn cluster_forms_only_once_every_initial_member_agrees() {
     let agreements: [fn(&mut Fixture); 2] = [
         |fixture| register(fixture, 3, true),
-        |fixture| fixture.node.bootstrap_without(node_id(3)),
+        |fixture| fixture.node.bootstrap_without(member_id(3)),
     ];
     for agree in agreements {
         let mut fixture = Fixture::with_data_dir_announce_verdict(3, None);
@@ -285,7 +285,7 @@ fn lost_directory_is_rebuilt_before_serving() {
     let record_key = fixture.record_key(&key);
     let item = row(&record_key, fixture.record_written_by_peer(&key, "kept"));
     fixture.adopt_config(&config_with_uuid(&fixture.config(), NodeUuid::new(99)));
-    let suspending = fixture.config().with_suspended_members(&[node_id(1)], "lost".to_owned());
+    let suspending = fixture.config().with_suspended_members(&[member_id(1)], "lost".to_owned());
     fixture.adopt_config(&suspending);
     // The second source of a range is asked only after the pause that ends the first transfer.
     let mut from = Vec::new();
@@ -295,7 +295,7 @@ fn lost_directory_is_rebuilt_before_serving() {
     }
     assert_eq!(fixture.node.state_view().rebuild_transfers_left(), 0);
     for member in [2, 3] {
-        let of_it = from.iter().filter(|(from, _)| *from == node_id(member));
+        let of_it = from.iter().filter(|(from, _)| *from == member_id(member));
         let tokens = of_it.map(|(_, range)| u128::from(range.end() - range.start()) + 1);
         assert_eq!(tokens.sum::<u128>(), 1 << 64, "everything n{member} has");
     }
@@ -311,7 +311,7 @@ fn rebuilding_node_that_misses_epochs_keeps_its_records_unless_suspended_again()
     for (others, is_suspended_again) in [(0, false), (1, false), (0, true), (1, true)] {
         let mut fixture = Fixture::new(3);
         let suspend_me =
-            |config: ClusterConfig| config.with_suspended_members(&[node_id(1)], String::new());
+            |config: ClusterConfig| config.with_suspended_members(&[member_id(1)], String::new());
         fixture.adopt_config(&config_with_uuid(&fixture.config(), NodeUuid::new(99)));
         fixture.adopt_config(&suspend_me(fixture.config()));
         fixture.advance_ms(1_000);
@@ -324,7 +324,7 @@ fn rebuilding_node_that_misses_epochs_keeps_its_records_unless_suspended_again()
             config = suspend_me(config_with_uuid(&config, NodeUuid::new(98)));
         }
         // A lost log tail raises the base epoch without suspending a member.
-        config = config.with_suspended_members(&[node_id(2)][..others], String::new());
+        config = config.with_suspended_members(&[member_id(2)][..others], String::new());
         fixture.adopt_config(&config);
         fixture.advance_ms(1_000);
         assert_eq!(fixture.config().epoch, config.epoch);

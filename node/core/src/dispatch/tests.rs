@@ -11,7 +11,7 @@ use quorate_model::{
 use quorate_runtime::{
     cluster::buckets::Catalogue,
     effect::node_io::HostStatus,
-    fixtures::{node_id, record_key},
+    fixtures::{member_id, record_key},
     message::{
         ForwardRequest, Message, Principal, Role, RpcId,
         fetch_record::Fetch,
@@ -145,7 +145,7 @@ fn retry_does_not_extend_ttl() {
 fn node_without_cluster_time_rejects_only_ttl_writes() {
     let mut fixture = Fixture::new(3);
     for peer in [2, 3] {
-        fixture.stop_peer(node_id(peer));
+        fixture.stop_peer(member_id(peer));
     }
     fixture.restart();
     fixture.advance_ms(2_000);
@@ -175,7 +175,7 @@ fn retry_dated_by_slow_clock_stays_retryable_if_cluster_time_arrives_meanwhile()
         context = Some(fixture.expect_written(put).context.clone());
     }
     for peer in [2, 3] {
-        fixture.stop_peer(node_id(peer));
+        fixture.stop_peer(member_id(peer));
     }
     fixture.restart();
     fixture.advance_ms(2_000);
@@ -315,7 +315,7 @@ fn reads_of_bucket_contents_deleted_after_bulk_load_are_rejected() {
     let epoch = config.epoch;
     let mut catalogue = Catalogue::with_default_bucket(3);
     let mut change =
-        |change| catalogue.apply_bulk_load_change(node_id(1), "default", &change, epoch).unwrap();
+        |change| catalogue.apply_bulk_load_change(member_id(1), "default", &change, epoch).unwrap();
     let begun = change(BulkLoadChange::Begin { source: String::new(), lease_ms: 1 });
     let swapped = change(BulkLoadChange::Swap(begun.open_load().unwrap().ticket));
     change(BulkLoadChange::Free(swapped.kept()[0].contents.clone()));

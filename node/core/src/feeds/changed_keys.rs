@@ -7,7 +7,7 @@ use quorate_model::{
     quorum::Nodes,
     storage::{RecordKey, change_log::LoggedChange, scan::ScanOrder},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     message::{
         change_feed::LogPage,
@@ -76,7 +76,7 @@ impl ChangedKeys {
         members: &ScatterGather<ReadRange, ChangesFromMember>,
         delivered: &BTreeSet<u64>,
     ) -> Self {
-        let mut queues: Vec<Vec<(NodeId, LoggedChange)>> = Vec::new();
+        let mut queues: Vec<Vec<(MemberId, LoggedChange)>> = Vec::new();
         for (node, response) in members.responses() {
             let entries = response.log.entries.iter();
             queues.push(entries.map(|(_, change)| (node, change.clone())).collect());
@@ -97,7 +97,7 @@ impl ChangedKeys {
         changed
     }
 
-    fn add(&mut self, node: NodeId, key: &RecordKey) {
+    fn add(&mut self, node: MemberId, key: &RecordKey) {
         let at = *self.positions.entry(key.clone()).or_insert(self.keys.len());
         if at == self.keys.len() {
             self.keys.push(ChangedKey {

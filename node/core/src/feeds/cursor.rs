@@ -8,7 +8,7 @@ use quorate_model::{
     quorum::Threshold,
     storage::{KEY_BYTES_MAX, RecordKey, change_log::LogPosition, data_dir_identity::Identity},
 };
-use quorate_ring::{ConfigVoter, MEMBERS_MAX, NodeId, NodeUuid, Partition, Phase, RingEpoch};
+use quorate_ring::{ConfigVoter, MEMBERS_MAX, MemberId, NodeUuid, Partition, Phase, RingEpoch};
 use quorate_runtime::{
     cluster::{Cluster, buckets::Bucket},
     message::change_feed::WatchScope,
@@ -38,7 +38,7 @@ pub(super) enum FeedStage {
 /// A consumer's position in one log.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct LogCursor {
-    pub(super) node: NodeId,
+    pub(super) node: MemberId,
     /// The [hash](data_directory_hash) of the data directory to which the position belongs, once that is
     /// known.
     pub(super) directory: Option<u64>,
@@ -253,7 +253,7 @@ impl FeedCursor {
         Ok(())
     }
 
-    pub(super) fn log_cursor_for_node(&self, node: NodeId) -> Option<&LogCursor> {
+    pub(super) fn log_cursor_for_node(&self, node: MemberId) -> Option<&LogCursor> {
         self.logs.iter().find(|log| log.node == node)
     }
 

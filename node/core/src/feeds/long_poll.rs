@@ -24,7 +24,7 @@ use quorate_model::{
     storage::RecordKey,
     versions::{Context, HlcTimestamp, InvalidContextError},
 };
-use quorate_ring::{NodeId, Phase, RingEpoch};
+use quorate_ring::{MemberId, Phase, RingEpoch};
 use quorate_runtime::{
     cluster::buckets::Bucket,
     context::{Cx, Origin},
@@ -74,7 +74,7 @@ struct WatchConfigSnapshot {
     /// Also rises on a node rebuild, which `owners` would not reveal.
     base_epoch: RingEpoch,
     phase: Phase,
-    owners: Vec<NodeId>,
+    owners: Vec<MemberId>,
 }
 
 impl WatchConfigSnapshot {
@@ -236,7 +236,7 @@ impl LongPollOp {
     fn send_watch_requests(
         &mut self,
         cx: &mut Cx<'_>,
-        owners: impl IntoIterator<Item = NodeId>,
+        owners: impl IntoIterator<Item = MemberId>,
         request: fn(WatchScope) -> WatchRequest,
     ) {
         // A renewal keeps the id of its watch, but needs new confirmations.
@@ -382,7 +382,7 @@ impl LongPollOp {
             if self.is_long_poll && self.is_in_minority_partition(cx) {
                 let message = format!(
                     "{} can reach too few replicas of key {} to watch it for changes. {}",
-                    cx.cluster.node_name(cx.cluster.me),
+                    cx.cluster.member_name(cx.cluster.me),
                     self.record_key,
                     cx.cluster.advice_for_unreachable_nodes()
                 );

@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use quorate_dynamo::interface::validate::invalid_argument_error;
 use quorate_gossip::Instant;
 use quorate_model::{quorum::Quorum, storage::scan::StoreRange};
-use quorate_ring::{NodeId, Token};
+use quorate_ring::{MemberId, Token};
 use quorate_runtime::{
     cluster::buckets::Bucket,
     context::{Cx, Origin},
@@ -224,7 +224,7 @@ impl FeedPageOp {
     }
 
     /// Returns the reachable members that have not responded in this round.
-    fn awaited_members(&self, cx: &Cx<'_>) -> impl Iterator<Item = NodeId> {
+    fn awaited_members(&self, cx: &Cx<'_>) -> impl Iterator<Item = MemberId> {
         let members = self.cursor.logs.iter().map(|log| log.node);
         members.filter(|node| !self.members.has_responded(*node) && cx.cluster.can_reach(*node))
     }
@@ -248,7 +248,7 @@ impl FeedPageOp {
         }
     }
 
-    fn meets_all_quorums(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+    fn meets_all_quorums(&self, counts: impl Fn(MemberId) -> bool) -> bool {
         self.quorums.iter().all(|quorum| quorum.is_met(&counts))
     }
 
@@ -266,7 +266,7 @@ impl FeedPageOp {
                 None => self.next_wakeup(),
             },
             Some((from, Err(PageRejection::LogTrimmed))) => {
-                let name = cx.cluster.node_name(from);
+                let name = cx.cluster.member_name(from);
                 let why = format!(
                     "the feed log of {name} no longer has entries that this cursor has \
                          yet to read"
@@ -281,7 +281,7 @@ impl FeedPageOp {
     fn on_changed_keys(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         response: ChangesFromMember,
     ) -> StepOutcome {
         let FeedPhase::FetchingLogs(until) = self.phase else {
@@ -299,7 +299,7 @@ impl FeedPageOp {
             return self.next_wakeup();
         };
         if log.after.is_none() && !self.is_first_round {
-            let name = cx.cluster.node_name(from);
+            let name = cx.cluster.member_name(from);
             let why = format!("{name} was unresponsive or still joining when the snapshot began");
             return self.fail(cx, resync_required_error(&why));
         }
@@ -493,7 +493,7 @@ impl FeedPageOp {
         let message = format!(
             "{} cannot read a key in the feed from a majority of its replicas{unresponsive}. Try \
              another node, or try again later; the cursor stays valid",
-            cx.cluster.node_name(cx.cluster.me)
+            cx.cluster.member_name(cx.cluster.me)
         );
         self.fail(cx, ErrorBody::new(ErrorCode::Unavailable, message))
     }

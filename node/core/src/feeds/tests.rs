@@ -3,9 +3,9 @@
 #![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of message")]
 
 use bytes::Bytes;
-use quorate_ring::{NodeId, NodeUuid};
+use quorate_ring::{MemberId, NodeUuid};
 use quorate_runtime::{
-    fixtures::{node_id, ring_for},
+    fixtures::{member_id, ring_for},
     message::{
         Message, RpcId,
         change_feed::{LogPage, WatchRequest},
@@ -29,8 +29,8 @@ pub(crate) fn with_feed() -> Fixture {
 }
 
 /// Returns the page of a peer with an empty log and these records.
-pub(crate) fn peer_page(peer: NodeId, rows: Vec<Row>) -> RangePage {
-    let uuid = NodeUuid::new(if peer == node_id(2) { 2 } else { 3 });
+pub(crate) fn peer_page(peer: MemberId, rows: Vec<Row>) -> RangePage {
+    let uuid = NodeUuid::new(if peer == member_id(2) { 2 } else { 3 });
     let log = LogPage { directory: data_directory_hash(uuid), is_head: true, ..LogPage::default() };
     RangePage { rows, last_key: None, extra: Some(PageExtra::Log(log)) }
 }
@@ -142,7 +142,7 @@ fn feed_page_needs_majority_of_logs() {
     let request = request_page(&mut fixture, &cursor, 0);
     // n3 responds with a data directory that does not match the cursor's.
     for read in fixture.take_range_reads() {
-        fixture.receive_peer_page(&read, Ok(peer_page(node_id(2), Vec::new())));
+        fixture.receive_peer_page(&read, Ok(peer_page(member_id(2), Vec::new())));
     }
     fixture.advance_ms(2_000);
     let page = changes(&fixture, request);
@@ -179,7 +179,7 @@ fn write_wakes_waiting_feed_request() {
     assert_eq!(keys(&changes(&fixture, request)), ["a"]);
 }
 
-fn take_watches(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, WatchRequest))> {
+fn take_watches(fixture: &mut Fixture) -> Vec<(MemberId, (RpcId, WatchRequest))> {
     fixture.take_sent_messages(|message| match message {
         Message::Watch { id, request } => Some((*id, *request)),
         _ => None,
@@ -205,7 +205,7 @@ fn long_poll_resubscribes_after_replica_rebuild_but_not_unrelated_bucket_change(
     assert_eq!(respond_to_fetches(&mut fixture), 1);
 
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
-    catalogue.create(node_id(2), "other", &BucketOptions::default(), &ring_for(3)).unwrap();
+    catalogue.create(member_id(2), "other", &BucketOptions::default(), &ring_for(3)).unwrap();
     let buckets = catalogue.to_bytes().into();
     fixture.adopt_config(&fixture.config().with_buckets(buckets, String::new()));
     fixture.advance_ms(200);

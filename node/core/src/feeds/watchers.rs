@@ -8,7 +8,7 @@ use std::{
 
 use quorate_gossip::Instant;
 use quorate_model::storage::{BucketId, RecordKey, change_log::state_digest};
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::Cx,
     message::{
@@ -35,12 +35,12 @@ struct WatcherKey {
     item: Option<KeyPrefixHash>,
     first: u64,
     last: u64,
-    node: NodeId,
+    node: MemberId,
     operation: OpHandle,
 }
 
 impl WatcherKey {
-    fn new(node: NodeId, id: RpcId, interest: WatchScope) -> Self {
+    fn new(node: MemberId, id: RpcId, interest: WatchScope) -> Self {
         let exact = interest.last.saturating_sub(interest.first);
         Self {
             bucket: interest.bucket,
@@ -60,7 +60,7 @@ impl WatcherKey {
             item: None,
             first: 0,
             last: 0,
-            node: NodeId::new(0),
+            node: MemberId::new(0),
             operation: OpHandle(0),
         }
     }
@@ -94,7 +94,7 @@ impl Watchers {
     pub(crate) fn on_watch_request(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         id: RpcId,
         request: WatchRequest,
     ) {
@@ -115,7 +115,7 @@ impl Watchers {
     pub(crate) fn add(
         &mut self,
         cx: &Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         id: RpcId,
         interest: WatchScope,
     ) -> bool {
@@ -128,7 +128,7 @@ impl Watchers {
     }
 
     /// Extends a watcher's lifetime. False if it no longer exists, in which case a change may be missed.
-    fn renew(&mut self, now: Instant, from: NodeId, id: RpcId, interest: WatchScope) -> bool {
+    fn renew(&mut self, now: Instant, from: MemberId, id: RpcId, interest: WatchScope) -> bool {
         let key = WatcherKey::new(from, id, interest);
         if self.all.get(&key).is_none_or(|watcher| watcher.id != id) {
             return false;
@@ -177,7 +177,7 @@ impl Watchers {
                 let end = WatcherKey {
                     first: record.token,
                     last: u64::MAX,
-                    node: NodeId::new(u64::MAX),
+                    node: MemberId::new(u64::MAX),
                     operation: OpHandle(u64::MAX),
                     ..start
                 };
@@ -236,7 +236,7 @@ mod tests {
 
     fn key(operation: u64, first: u64, last: u64, item: Option<KeyPrefixHash>) -> WatcherKey {
         let interest = WatchScope { bucket: BUCKET, first, last, item };
-        WatcherKey::new(NodeId::new(1), RpcId(operation), interest)
+        WatcherKey::new(MemberId::new(1), RpcId(operation), interest)
     }
 
     #[test]

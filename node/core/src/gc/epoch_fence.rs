@@ -5,7 +5,7 @@
 //!
 //! Not decided here: how GC epochs are stored and put into force (`data_directory::gc_epochs`).
 
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::Cx,
     effect::outbox::PendingGcEpochRaise,
@@ -30,7 +30,7 @@ impl TombstoneGcInitiator {
         &mut self,
         cx: &mut Cx<'_>,
         clean: bool,
-        from: NodeId,
+        from: MemberId,
         id: RpcId,
         body: GcMessage,
     ) -> Option<PendingGcEpochRaise> {
@@ -108,6 +108,6 @@ impl TombstoneGcInitiator {
     }
 }
 
-fn respond_to_fence(cx: &mut Cx<'_>, to: NodeId, id: RpcId, readiness: GcReadiness) {
+fn respond_to_fence(cx: &mut Cx<'_>, to: MemberId, id: RpcId, readiness: GcReadiness) {
     send_gc_message(cx, to, id, GcMessage::Fenced { readiness });
 }

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use quorate_gossip::{Instant, MemberState};
 use quorate_model::{gc_epoch::GcEpoch, versions::counter::CompactionRound};
-use quorate_ring::{NodeId, Phase, RingEpoch};
+use quorate_ring::{MemberId, Phase, RingEpoch};
 use quorate_runtime::{
     cluster::Cluster,
     context::Cx,
@@ -46,7 +46,7 @@ enum GcRoundPhase {
 #[derive(Debug)]
 struct CandidateWithOwners {
     candidate: Candidate,
-    owners: Vec<NodeId>,
+    owners: Vec<MemberId>,
 }
 
 const fn is_counter_compaction(key: &CandidateWithOwners) -> bool {
@@ -86,7 +86,7 @@ pub(crate) struct TombstoneGcInitiator {
 /// The node that has blocked the last GC round.
 #[derive(Clone, Copy, Debug)]
 struct BlockingNode {
-    node: NodeId,
+    node: MemberId,
     reason: &'static str,
     since: Instant,
 }
@@ -111,7 +111,7 @@ impl TombstoneGcInitiator {
 
     /// Starts a GC round or resends its current request, if that is due; early calls change nothing.
     /// `departed` is a node that has left the ring and may still hold records to hand over; it blocks GC.
-    pub(crate) fn on_timeout(&mut self, cx: &mut Cx<'_>, departed: Option<NodeId>) {
+    pub(crate) fn on_timeout(&mut self, cx: &mut Cx<'_>, departed: Option<MemberId>) {
         let now = cx.now.mono;
         if now < self.next_timeout() {
             return;
@@ -133,15 +133,15 @@ impl TombstoneGcInitiator {
         }
     }
 
-    fn begin_round(&mut self, cx: &mut Cx<'_>, departed: Option<NodeId>) {
+    fn begin_round(&mut self, cx: &mut Cx<'_>, departed: Option<MemberId>) {
         self.next_round_at = cx.now.mono + IDLE_INTERVAL;
-        let members: Vec<NodeId> =
+        let members: Vec<MemberId> =
             cx.cluster.ring.members().iter().map(|member| member.id).collect();
         if self.candidates.waiting_count() == 0 || cx.cluster.config.phase != Phase::Stable {
             self.blocker = None;
             return;
         }
-        let up = |node: &&NodeId| {
+        let up = |node: &&MemberId| {
             **node == cx.cluster.me
                 || cx.cluster.gossip.member_state(**node) == Some(MemberState::Up)
         };
@@ -300,7 +300,7 @@ impl TombstoneGcInitiator {
         }
     }
 
-    fn report_blocked(&mut self, cx: &mut Cx<'_>, node: NodeId, reason: &'static str) {
+    fn report_blocked(&mut self, cx: &mut Cx<'_>, node: MemberId, reason: &'static str) {
         let same = self.blocker.filter(|blocker| blocker.node == node);
         if same.is_none_or(|blocker| blocker.reason != reason) {
             cx.out.emit_event(Event::GcBlocked { node, why: reason });
@@ -313,13 +313,13 @@ impl TombstoneGcInitiator {
     pub(crate) fn blocking_node_and_reason(&self, cluster: &Cluster) -> Option<GcBlocker> {
         let BlockingNode { node, reason, since } = self.blocker?;
         Some(GcBlocker {
-            node: cluster.node_name(node),
+            node: cluster.member_name(node),
             reason: reason.to_owned(),
             seconds: cluster.now.mono.since(since).as_secs(),
         })
     }
 
-    fn abandon_round(&mut self, cx: &mut Cx<'_>, node: NodeId, reason: &'static str) {
+    fn abandon_round(&mut self, cx: &mut Cx<'_>, node: MemberId, reason: &'static str) {
         self.report_blocked(cx, node, reason);
         let pause = cx.jitter(BLOCKED_BACKOFF);
         self.next_round_at = cx.now.mono + BLOCKED_BACKOFF / 2 + pause;
@@ -338,13 +338,13 @@ impl TombstoneGcInitiator {
 
 impl GcRound {
     /// Returns the owners of the keys that satisfy `filter`.
-    fn owners_of_keys(&self, filter: impl Fn(&CandidateWithOwners) -> bool) -> BTreeSet<NodeId> {
+    fn owners_of_keys(&self, filter: impl Fn(&CandidateWithOwners) -> bool) -> BTreeSet<MemberId> {
         let keys = self.keys.iter().filter(|key| filter(key));
         keys.flat_map(|key| &key.owners).copied().collect()
     }
 
     /// Returns the indexes of the keys about which the current step asks a member.
-    fn key_indexes_for_member(&self, member: NodeId) -> Vec<usize> {
+    fn key_indexes_for_member(&self, member: MemberId) -> Vec<usize> {
         let only_counters = matches!(self.step, GcRoundPhase::VoteAgain);
         let is_included = |key: &CandidateWithOwners| {
             key.owners.contains(&member) && (is_counter_compaction(key) || !only_counters)
@@ -357,7 +357,7 @@ impl GcRound {
         &mut self,
         cx: &mut Cx<'_>,
         step: GcRoundPhase,
-        members: impl IntoIterator<Item = NodeId>,
+        members: impl IntoIterator<Item = MemberId>,
     ) {
         self.step = step;
         self.calls.begin_next_round();

@@ -15,10 +15,10 @@ use quorate_model::{
         digest,
     },
 };
-use quorate_ring::{ConfigVoter, NodeId, NodeUuid};
+use quorate_ring::{ConfigVoter, MemberId, NodeUuid};
 use quorate_runtime::{
     effect::observability_event::Event,
-    fixtures::{encoded_record, member, node_id},
+    fixtures::{encoded_record, member, member_id},
     message::{
         Message, RpcId, WriteAck,
         gc::{Candidate, GcAction, GcMessage, GcReadiness},
@@ -37,7 +37,7 @@ use crate::{
 fn with_tombstone() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
     fixture.node.shared.cluster.limits.tombstone_age = Duration::ZERO;
-    let key = fixture.find_key(|_, owners| owners[0] == node_id(1));
+    let key = fixture.find_key(|_, owners| owners[0] == member_id(1));
     let delete = fixture.delete(&key, None);
     fixture.expect_written(delete);
     fixture.take_replicate_messages();
@@ -54,7 +54,7 @@ fn enqueue_tombstone(fixture: &mut Fixture, key: &str) {
 }
 
 /// Takes the GC requests and responses that the node has sent.
-fn take_gc_messages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, GcMessage))> {
+fn take_gc_messages(fixture: &mut Fixture) -> Vec<(MemberId, (RpcId, GcMessage))> {
     fixture.take_sent_messages(|message| match message {
         Message::Gc { id, body } => Some((*id, body.clone())),
         _ => None,
@@ -62,7 +62,7 @@ fn take_gc_messages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, GcMessage))> 
 }
 
 /// Simulates a member that agrees to the node's GC request.
-fn accept_request(fixture: &mut Fixture, (from, (id, request)): (NodeId, (RpcId, GcMessage))) {
+fn accept_request(fixture: &mut Fixture, (from, (id, request)): (MemberId, (RpcId, GcMessage))) {
     let readiness = GcReadiness::Ready;
     let body = match request {
         GcMessage::Vote { candidates, .. } => GcMessage::Voted {
@@ -113,7 +113,7 @@ fn commit(fixture: &Fixture, key: &str) -> GcMessage {
 }
 
 /// Returns the members that the node has reported as blocking GC.
-fn blocking_nodes(fixture: &Fixture) -> Vec<NodeId> {
+fn blocking_nodes(fixture: &Fixture) -> Vec<MemberId> {
     let events = fixture.events.iter();
     let blocked = events.filter_map(|event| match event {
         Event::GcBlocked { node, .. } => Some(*node),
@@ -159,7 +159,7 @@ fn gc_keeps_tombstone_when_owner_votes_no() {
 fn with_fenced_compaction() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
     fixture.node.shared.cluster.limits.tombstone_age = Duration::ZERO;
-    let key = fixture.find_key(|_, owners| owners[0] == node_id(1));
+    let key = fixture.find_key(|_, owners| owners[0] == member_id(1));
     let record_key = fixture.record_key(&key);
     let mut counter = Counter::default();
     let actor = Actor { uuid: NodeUuid::new(77), epoch: 1 };
@@ -213,10 +213,10 @@ fn counter_compaction_needs_second_vote_after_older_writes_are_blocked() {
 #[test]
 fn down_member_blocks_gc() {
     let (mut fixture, key) = with_tombstone();
-    fixture.stop_peer(node_id(3));
+    fixture.stop_peer(member_id(3));
     enqueue_tombstone(&mut fixture, &key);
     assert_eq!(take_gc_messages(&mut fixture), []);
-    assert_eq!(blocking_nodes(&fixture), [node_id(3)]);
+    assert_eq!(blocking_nodes(&fixture), [member_id(3)]);
     fixture.restart_peers();
     fixture.advance_ms(5_000);
     assert!(!take_gc_messages(&mut fixture).is_empty(), "the key has waited");
@@ -242,7 +242,7 @@ fn node_in_planned_join_blocks_gc_until_it_reports_holding_no_data() {
     enqueue_tombstone(&mut fixture, &key);
     assert_eq!(
         (take_gc_messages(&mut fixture).len(), blocking_nodes(&fixture)),
-        (0, vec![node_id(9)])
+        (0, vec![member_id(9)])
     );
     let empty = RingChangeProgress {
         epoch: fixture.config().epoch.get(),
@@ -385,7 +385,7 @@ fn gc_requests_from_stale_epoch_are_rejected() {
 #[test]
 fn member_raises_gc_epoch_although_config_lacks_its_data_dir_id() {
     let (mut fixture, key) = with_tombstone();
-    let unnamed = ConfigVoter { node: node_id(1), uuid: NodeUuid::ANY };
+    let unnamed = ConfigVoter { node: member_id(1), uuid: NodeUuid::ANY };
     fixture.adopt_config(&fixture.config().with_data_dir_ids(&[unnamed], String::new()));
     let request = fence(&fixture, &key);
     let response = send_request(&mut fixture, 2, request);
@@ -472,8 +472,8 @@ fn blocked_gc_slot_does_not_starve_other_slots() {
     let (mut fixture, key) = with_tombstone();
     fixture.node.shared.cluster.limits.gc_interval = Duration::from_secs(1);
     let free = slot_of_token(fixture.record_key(&key).token);
-    let other =
-        fixture.find_key(|key, owners| owners[0] == node_id(1) && slot_of_token(key.token) != free);
+    let other = fixture
+        .find_key(|key, owners| owners[0] == member_id(1) && slot_of_token(key.token) != free);
     let mut item = fixture.record_key(&other);
     for number in 0..CANDIDATES_MAX {
         item.key = number.to_string().into();

@@ -10,7 +10,7 @@ use quorate_model::{
     storage::{RecordKey, data_dir_identity::process_state::ProcessLifecycleState},
     versions::{VersionSet, digest},
 };
-use quorate_ring::{NodeId, NodeUuid, Phase, RingEpoch};
+use quorate_ring::{MemberId, NodeUuid, Phase, RingEpoch};
 use quorate_runtime::{
     context::Cx,
     effect::observability_event::Event,
@@ -52,7 +52,7 @@ enum VoteOrCommitProgress {
 
 #[derive(Debug)]
 struct PendingGcRequest {
-    from: NodeId,
+    from: MemberId,
     rpc: RpcId,
     pending_jobs: usize,
     work: VoteOrCommitProgress,
@@ -65,9 +65,9 @@ pub(crate) struct GcVoter {
     last_task_id: u64,
     /// For each slot, the last accepted GC request to raise its GC epoch: the node that asked, and the new
     /// value.
-    last_fences: LiteMap<u8, (NodeId, GcEpoch)>,
+    last_fences: LiteMap<u8, (MemberId, GcEpoch)>,
     /// For each slot and initiator, the latest corruption that this node had detected when it first voted.
-    corruption_at_vote: LiteMap<(u8, NodeId), CorruptionId>,
+    corruption_at_vote: LiteMap<(u8, MemberId), CorruptionId>,
     /// True if the latest attempt to store the GC epochs found the disk full.
     pub(super) is_disk_full: bool,
 }
@@ -83,7 +83,7 @@ impl GcVoter {
     pub(crate) fn on_vote_or_commit(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         id: RpcId,
         body: GcMessage,
         readiness: GcReadiness,
@@ -141,7 +141,7 @@ impl GcVoter {
     fn submit_key_jobs(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         rpc: RpcId,
         work: VoteOrCommitProgress,
         mut candidates: Vec<Candidate>,
@@ -260,7 +260,7 @@ impl GcVoter {
     pub(crate) fn check_gc_epoch_raise(
         &self,
         cx: &Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         slot: u8,
         gc_epoch: GcEpoch,
         readiness: GcReadiness,
@@ -282,7 +282,7 @@ impl GcVoter {
 
     /// Records that GC initiator `from` has raised the GC epoch of this slot of the key space. Call it once
     /// the new value is on disk.
-    pub(crate) fn record_gc_epoch_raise(&mut self, from: NodeId, slot: u8, gc_epoch: GcEpoch) {
+    pub(crate) fn record_gc_epoch_raise(&mut self, from: MemberId, slot: u8, gc_epoch: GcEpoch) {
         self.last_fences.insert(slot, (from, gc_epoch));
     }
 }
@@ -338,6 +338,6 @@ pub(crate) fn local_gc_readiness(cx: &Cx<'_>, epoch: RingEpoch, clean: bool) -> 
     }
 }
 
-pub(crate) fn send_gc_message(cx: &mut Cx<'_>, to: NodeId, id: RpcId, body: GcMessage) {
+pub(crate) fn send_gc_message(cx: &mut Cx<'_>, to: MemberId, id: RpcId, body: GcMessage) {
     cx.out.send(to, TrafficClass::Bulk, Message::Gc { id, body });
 }

@@ -33,7 +33,7 @@ use quorate_model::{
         fixtures::{dot_allocator, put},
     },
 };
-use quorate_ring::{ClusterConfig, ConfigVoter, NodeId, NodeUuid, RingDecodeError, RingEpoch};
+use quorate_ring::{ClusterConfig, ConfigVoter, MemberId, NodeUuid, RingDecodeError, RingEpoch};
 use quorate_runtime::{
     cluster::pending_members::META_MEMBERS_KEY,
     effect::{
@@ -42,7 +42,7 @@ use quorate_runtime::{
         observability_event::Event,
     },
     fixtures::{
-        OWN_UUID, START_MS, START_TIME, encoded_record, member, node_id, node_options, record_key,
+        OWN_UUID, START_MS, START_TIME, encoded_record, member, member_id, node_options, record_key,
     },
     message::{
         DataDirAnnounceResponse, Message, Principal, Role, RpcId, WriteAck,
@@ -77,12 +77,12 @@ pub(crate) struct Fixture {
     /// Records all store commands, if set to `Some`.
     pub(crate) store_log: Option<Vec<Command>>,
     /// Peers that are down and do not respond.
-    down: BTreeSet<NodeId>,
+    down: BTreeSet<MemberId>,
     /// How often the test has restarted the stopped peers.
     peer_restarts: u64,
     pub(crate) events: Vec<Event>,
     /// Messages that the node has sent and the test has not consumed yet.
-    pub(crate) sent: VecDeque<(NodeId, Message)>,
+    pub(crate) sent: VecDeque<(MemberId, Message)>,
     replies: BTreeMap<u64, Response>,
     request_count: u64,
     /// The simulated peers' verdict on the node's data directory; `None` if they do not respond.
@@ -138,7 +138,7 @@ impl Fixture {
     /// Makes the node adopt a configuration that lists each member's data directory, as a new cluster does.
     pub(crate) fn register_data_directories(&mut self) {
         let voters = (1..=self.members).map(|number| ConfigVoter {
-            node: node_id(number),
+            node: member_id(number),
             uuid: NodeUuid::new(number as u128),
         });
         let voters: Vec<ConfigVoter> = voters.collect();
@@ -155,7 +155,7 @@ impl Fixture {
         let (identity, writes) = data_dir_identity::identity_for_startup(
             Some(&stored),
             1,
-            node_id(1),
+            member_id(1),
             false,
             NodeUuid::new(random),
         )
@@ -233,11 +233,11 @@ impl Fixture {
 
     /// Delivers a message to the node from the peer with this number.
     pub(crate) fn receive(&mut self, from: usize, message: Message) {
-        self.receive_from(node_id(from), message);
+        self.receive_from(member_id(from), message);
     }
 
     /// Delivers a message to the node from the peer with this id; [`receive`](Self::receive) takes a number.
-    pub(crate) fn receive_from(&mut self, from: NodeId, message: Message) {
+    pub(crate) fn receive_from(&mut self, from: MemberId, message: Message) {
         self.node.handle_message(self.now, from, message);
         self.drain_outputs();
     }
@@ -247,7 +247,7 @@ impl Fixture {
     pub(crate) fn reply_to_transfer_requests(
         &mut self,
         records: &[Row],
-    ) -> Vec<(NodeId, RangeInclusive<u64>)> {
+    ) -> Vec<(MemberId, RangeInclusive<u64>)> {
         let mut requested = Vec::new();
         loop {
             let pulls = self.take_range_reads();
@@ -277,10 +277,10 @@ impl Fixture {
     }
 
     /// Stops a peer, and lets another peer report it as down.
-    pub(crate) fn stop_peer(&mut self, peer: NodeId) {
+    pub(crate) fn stop_peer(&mut self, peer: MemberId) {
         self.down.insert(peer);
         self.node.shared.cluster.heartbeats.mark_unreachable(peer);
-        let witness = node_id(if peer == node_id(2) { 3 } else { 2 });
+        let witness = member_id(if peer == member_id(2) { 3 } else { 2 });
         let row = self.peer_up_gossip_update(peer);
         // Raise the incarnation: otherwise gossip would only suspect a peer with such recent contact.
         let down =
@@ -294,7 +294,7 @@ impl Fixture {
     }
 
     /// Stops a peer without a report, so that the node must detect that by its heartbeats.
-    pub(crate) fn stop_peer_unreported(&mut self, peer: NodeId) {
+    pub(crate) fn stop_peer_unreported(&mut self, peer: MemberId) {
         self.down.insert(peer);
     }
 
@@ -318,7 +318,7 @@ impl Fixture {
     }
 
     /// Returns the gossip update in which a peer reports itself as up.
-    fn peer_up_gossip_update(&self, of: NodeId) -> MemberUpdate {
+    fn peer_up_gossip_update(&self, of: MemberId) -> MemberUpdate {
         MemberUpdate {
             node: of,
             uuid: NodeUuid::new(u128::from(of.get())),
@@ -347,7 +347,7 @@ impl Fixture {
         }
     }
 
-    fn deliver_to_simulated_peer(&mut self, to: NodeId, message: Message) {
+    fn deliver_to_simulated_peer(&mut self, to: MemberId, message: Message) {
         let is_down = self.down.contains(&to);
         let response = match &message {
             Message::Announce { .. }
@@ -558,7 +558,7 @@ impl Fixture {
     pub(crate) fn take_sent_messages<T>(
         &mut self,
         kind: impl Fn(&Message) -> Option<T>,
-    ) -> Vec<(NodeId, T)> {
+    ) -> Vec<(MemberId, T)> {
         let mut found = Vec::new();
         self.sent.retain(|(to, message)| match kind(message) {
             Some(matched) => {
@@ -571,7 +571,7 @@ impl Fixture {
     }
 
     /// Takes the `Replicate` messages that the node has sent, and returns the receiver and id of each.
-    pub(crate) fn take_replicate_messages(&mut self) -> Vec<(NodeId, RpcId)> {
+    pub(crate) fn take_replicate_messages(&mut self) -> Vec<(MemberId, RpcId)> {
         self.take_sent_messages(|message| match message {
             Message::Replicate { id, .. } => Some(*id),
             _ => None,
@@ -579,7 +579,7 @@ impl Fixture {
     }
 
     /// Takes the handoffs that the node has sent, and returns the recipient and id of each.
-    pub(crate) fn take_handoffs(&mut self) -> Vec<(NodeId, RpcId)> {
+    pub(crate) fn take_handoffs(&mut self) -> Vec<(MemberId, RpcId)> {
         self.reject_digest_requests();
         self.take_sent_messages(|message| match message {
             Message::Handoff { id, .. } => Some(*id),
@@ -590,7 +590,7 @@ impl Fixture {
     /// Delivers the receipt for a handoff of one record, from a recipient that has `vector` on disk.
     pub(crate) fn ack_handoff(
         &mut self,
-        from: NodeId,
+        from: MemberId,
         id: RpcId,
         verdict: WriteAck,
         vector: &VersionVector,
@@ -601,7 +601,7 @@ impl Fixture {
     }
 
     /// Delivers a replica's acknowledgement that a record is durable.
-    pub(crate) fn ack_durable(&mut self, from: NodeId, id: RpcId) {
+    pub(crate) fn ack_durable(&mut self, from: MemberId, id: RpcId) {
         let verdict = WriteAck::Durable;
         self.receive_from(from, Message::Replicated { id, verdict });
     }
@@ -624,18 +624,18 @@ impl Fixture {
 
     /// Returns a key of which the node is a replica if `owned`, and otherwise a key of which it is not.
     pub(crate) fn find_owned_or_unowned_key(&self, owned: bool) -> String {
-        self.find_key(|_, owners| owners.contains(&node_id(1)) == owned)
+        self.find_key(|_, owners| owners.contains(&member_id(1)) == owned)
     }
 
     /// Returns keys whose conditional writes and deletes this node coordinates.
     pub(crate) fn keys_coordinated_here(&self) -> impl Iterator<Item = String> {
         let cluster = &self.node.shared.cluster;
         let keys = (0..100_000).map(|number| format!("key-{number}"));
-        keys.filter(|key| cluster.owners(&record_key(cluster, key))[0] == node_id(1))
+        keys.filter(|key| cluster.owners(&record_key(cluster, key))[0] == member_id(1))
     }
 
     /// Returns a key whose record key and owners satisfy `meets`.
-    pub(crate) fn find_key(&self, meets: impl Fn(&RecordKey, &[NodeId]) -> bool) -> String {
+    pub(crate) fn find_key(&self, meets: impl Fn(&RecordKey, &[MemberId]) -> bool) -> String {
         let cluster = &self.node.shared.cluster;
         let mut keys = (0..100_000).map(|number| format!("key-{number}"));
         let found = keys.find(|key| {

@@ -3,7 +3,7 @@
 //! A new kind of message needs one arm in `route`. A reply goes to the operation that its id names.
 
 use quorate_dynamo::{hinted_handoff::handoff, replica_side};
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::{Cx, SharedState},
     effect::{outbox::AfterPersistAction, request_tracking::timeline::CallKind},
@@ -36,7 +36,7 @@ use crate::{
 impl Components {
     /// Routes a peer's message to its component. Drops the message if it would read records that are being
     /// quarantined. Rejects or postpones it if it was sent under another cluster configuration.
-    pub(super) fn receive(&mut self, shared: &mut SharedState, from: NodeId, message: Message) {
+    pub(super) fn receive(&mut self, shared: &mut SharedState, from: MemberId, message: Message) {
         // The sender of a relayed or postponed message may have lost its admission in the meantime.
         if shared.cluster.is_unadmitted(from) && from != shared.cluster.me {
             return;
@@ -53,7 +53,7 @@ impl Components {
         }
     }
 
-    fn route(&mut self, shared: &mut SharedState, from: NodeId, message: Message) {
+    fn route(&mut self, shared: &mut SharedState, from: MemberId, message: Message) {
         let cx = &mut shared.cx();
         let operations = &mut self.operations;
         match message {
@@ -146,7 +146,7 @@ impl Components {
     fn route_write_ack(
         &mut self,
         shared: &mut SharedState,
-        from: NodeId,
+        from: MemberId,
         id: RpcId,
         verdict: WriteAck,
     ) {
@@ -166,7 +166,7 @@ impl Components {
     fn route_merkle_message(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         id: RpcId,
         body: TreeMessage,
     ) {
@@ -178,7 +178,7 @@ impl Components {
         }
     }
 
-    fn send_status_to_peer(&self, shared: &mut SharedState, to: NodeId, id: RpcId) {
+    fn send_status_to_peer(&self, shared: &mut SharedState, to: MemberId, id: RpcId) {
         let status = Box::new(StateView { shared, components: self }.status());
         let report = Message::StatusReport { id, status };
         shared.out.send(to, TrafficClass::Control, report);
@@ -188,7 +188,7 @@ impl Components {
     fn route_maintenance(
         &mut self,
         shared: &mut SharedState,
-        from: NodeId,
+        from: MemberId,
         id: RpcId,
         body: MaintenanceMessage,
     ) {
@@ -224,7 +224,7 @@ impl Components {
                 MaintenanceMessage::Top(Box::new(cx.out.activity.top.report(cx.now.mono)))
             }
             MaintenanceMessage::AskSlow(AskSlowLog { limit }) => {
-                let name = |node| cx.cluster.node_name(node);
+                let name = |node| cx.cluster.member_name(node);
                 let slow = &cx.out.activity.slow;
                 MaintenanceMessage::Slow(slow.report(cx.now.mono, limit, cx.cluster.me, name))
             }

@@ -3,7 +3,7 @@
 //! Gets, puts and all other data requests are passed to `dispatch`.
 
 use quorate_gossip::Instant;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     cluster::authorization::AccessRight,
     context::{Origin, SharedState},
@@ -66,7 +66,7 @@ impl Components {
             && let RingRequest::Stage(StagedChange::Remove { node }) = &change.action
             && shared.cluster.is_pending_member(node)
             // A further shard can be forgotten on its own only after its node has stopped running it.
-            && (node_of(node) == node || !is_running(&shared.cluster, NodeId::from_name(node)))
+            && (node_of(node) == node || !is_running(&shared.cluster, MemberId::from_name(node)))
         {
             let deadline = shared.cluster.request_deadline(change.timeout_ms);
             return self.forget_member(shared, origin, node, deadline);
@@ -119,7 +119,7 @@ impl Components {
         let SharedState { cluster, out, .. } = shared;
         cluster.forget_node(out, name)?;
         // Otherwise the next commit would add the node to the ring, and wait for it.
-        let was_staged = self.staging.withdraw_new_node(cluster.me, NodeId::from_name(name));
+        let was_staged = self.staging.withdraw_new_node(cluster.me, MemberId::from_name(name));
         let own = self.own_ring_change_progress(&shared.cx());
         let mut status =
             ring_status(&shared.cluster, self.staging.staged_changes(), &self.reports, &own);

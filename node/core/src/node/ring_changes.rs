@@ -4,7 +4,7 @@
 //! reports lead to the proposal of the next configuration.
 
 use quorate_gossip::Instant;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::{Cx, Origin},
     effect::outbox::AfterPersistAction,
@@ -201,7 +201,7 @@ impl Components {
     pub(super) fn route_ring_message(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         id: RpcId,
         message: RingMessage,
     ) {
@@ -253,7 +253,12 @@ impl Components {
         }
     }
 
-    fn on_progress_report(&mut self, cx: &mut Cx<'_>, from: NodeId, progress: &RingChangeProgress) {
+    fn on_progress_report(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: MemberId,
+        progress: &RingChangeProgress,
+    ) {
         if progress.share > cx.governor.transfer_share {
             transfer_share::apply_and_persist_share(
                 cx,
@@ -282,7 +287,7 @@ impl Components {
     }
 
     /// Sends this node's ring change progress to a peer that may not have it yet.
-    pub(super) fn send_progress(&self, cx: &mut Cx<'_>, node: NodeId) {
+    pub(super) fn send_progress(&self, cx: &mut Cx<'_>, node: MemberId) {
         let progress = self.own_ring_change_progress(cx);
         cx.send_ring_message(node, RpcId(0), RingMessage::ProgressReport(progress));
     }

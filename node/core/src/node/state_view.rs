@@ -10,7 +10,7 @@ use quorate_model::storage::{
     data_dir_identity::process_state::ProcessLifecycleState, lost_range::LostTokenRange,
 };
 use quorate_ring::{
-    ClusterConfig, ClusterVersion, ConfigVoter, Member, NodeId, NodeUuid, Partition, Phase,
+    ClusterConfig, ClusterVersion, ConfigVoter, Member, MemberId, NodeUuid, Partition, Phase,
     Placement, Ring,
 };
 use quorate_runtime::{
@@ -212,7 +212,7 @@ impl<'a> StateView<'a> {
 
     /// The state of a member according to gossip.
     #[must_use]
-    pub fn member_state(self, node: NodeId) -> Option<MemberState> {
+    pub fn member_state(self, node: MemberId) -> Option<MemberState> {
         self.shared.cluster.gossip.member_state(node)
     }
 
@@ -226,19 +226,19 @@ impl<'a> StateView<'a> {
 
     /// True if `node` has left the ring, and does not ask to return.
     #[must_use]
-    pub fn is_former_member(self, node: NodeId) -> bool {
+    pub fn is_former_member(self, node: MemberId) -> bool {
         self.shared.cluster.is_former_member(node)
     }
 
     /// True if `node` may only ask to join: it is new or was removed, and no admin has staged its join.
     #[must_use]
-    pub fn awaits_join_approval(self, node: NodeId) -> bool {
+    pub fn awaits_join_approval(self, node: MemberId) -> bool {
         self.shared.cluster.is_unadmitted(node)
     }
 
     /// True if `node`, which may be this one, has left the ring and handed off all its data.
     #[must_use]
-    pub fn is_retired(self, node: NodeId) -> bool {
+    pub fn is_retired(self, node: MemberId) -> bool {
         let cluster = &self.shared.cluster;
         if node == cluster.me {
             return cluster.retires_once_empty(node) && self.ring_change_progress().is_cleaned_up;
@@ -251,7 +251,7 @@ impl<'a> StateView<'a> {
     pub fn retirement(self) -> Option<NodeCondition> {
         let cluster = &self.shared.cluster;
         self.is_retired(cluster.me).then(|| {
-            let name = cluster.machine_name(cluster.me);
+            let name = cluster.node_name(cluster.me);
             let message = format!(
                 "{name} has left the ring, and serves no clients: stop it, or readmit it with quorate ring \
                  stage join {name}"
@@ -262,7 +262,7 @@ impl<'a> StateView<'a> {
 
     /// Returns as much of a peer's message as its sender is trusted with.
     #[must_use]
-    pub fn trusted_part(self, from: NodeId, message: Message) -> Option<Message> {
+    pub fn trusted_part(self, from: MemberId, message: Message) -> Option<Message> {
         self.shared.cluster.trusted_part(from, message)
     }
 
@@ -305,8 +305,8 @@ impl<'a> StateView<'a> {
 
     /// A node's name, or its id in hex if the node is unknown.
     #[must_use]
-    pub fn node_name(self, node: NodeId) -> String {
-        self.shared.cluster.node_name(node)
+    pub fn member_name(self, node: MemberId) -> String {
+        self.shared.cluster.member_name(node)
     }
 
     /// A bucket's name. `None` if the bucket is unknown or dropped.
@@ -335,13 +335,13 @@ impl<'a> StateView<'a> {
 
     /// The members of the ring that have stopped responding to this node.
     #[must_use]
-    pub fn unreachable_members(self) -> Vec<NodeId> {
+    pub fn unreachable_members(self) -> Vec<MemberId> {
         self.shared.cluster.unreachable_members().collect()
     }
 
     /// True unless a peer has stopped responding to this node.
     #[must_use]
-    pub fn can_reach(self, node: NodeId) -> bool {
+    pub fn can_reach(self, node: MemberId) -> bool {
         self.shared.cluster.can_reach(node)
     }
 
@@ -354,7 +354,7 @@ impl<'a> StateView<'a> {
     /// Returns the [`gossip_process_id`](Self::gossip_process_id) of the process that gossip sees running as
     /// `node`, directly or through other members.
     #[must_use]
-    pub fn peer_gossip_process_id(self, node: NodeId) -> Option<(NodeUuid, u64)> {
+    pub fn peer_gossip_process_id(self, node: MemberId) -> Option<(NodeUuid, u64)> {
         let cluster = &self.shared.cluster;
         let (row, _) = cluster.gossip.latest_member_update(node)?;
         cluster.is_confirmed_alive_by_gossip(node).then_some((row.uuid, row.boot))
@@ -362,14 +362,14 @@ impl<'a> StateView<'a> {
 
     /// True if `node` is a gossip neighbour: a peer that this node stays in contact with even when idle.
     #[must_use]
-    pub fn is_gossip_neighbour(self, node: NodeId) -> bool {
+    pub fn is_gossip_neighbour(self, node: MemberId) -> bool {
         self.shared.cluster.gossip.is_neighbour(node)
     }
 
     /// Returns the members of which this node must reach a majority to serve clients: its site's members if
     /// the site can operate alone, and otherwise all members.
     #[must_use]
-    pub fn members_for_serving_majority(self) -> Vec<NodeId> {
+    pub fn members_for_serving_majority(self) -> Vec<MemberId> {
         let cluster = &self.shared.cluster;
         let works_alone = cluster.has_local_site_majority(|_| true);
         let members = cluster.ring.members().iter();
@@ -512,7 +512,7 @@ impl<'a> StateView<'a> {
 
     /// The hint totals for each owner, and the limit on the bytes of all hints.
     #[must_use]
-    pub fn hints_by_owner(self) -> (Vec<(NodeId, HintTotals)>, usize) {
+    pub fn hints_by_owner(self) -> (Vec<(MemberId, HintTotals)>, usize) {
         let bytes_max = self.shared.replica.hint_index().bytes_used_and_limit().1;
         (
             self.components.hints.totals_by_owner(&self.shared.cluster, &self.shared.replica),
@@ -536,7 +536,7 @@ impl<'a> StateView<'a> {
 
     /// True if new requests avoid `node` because it has recently been unresponsive or slow.
     #[must_use]
-    pub fn is_peer_slow(self, node: NodeId) -> bool {
+    pub fn is_peer_slow(self, node: MemberId) -> bool {
         self.shared.latencies.health.is_lagging(node, self.shared.cluster.now.mono)
     }
 
@@ -647,7 +647,7 @@ impl<'a> StateView<'a> {
         let mut status =
             ring_status(cluster, staging.staged_changes(), reports, &self.ring_change_progress());
         status.transfers.retain(|row| {
-            let node = NodeId::from_name(&row.node);
+            let node = MemberId::from_name(&row.node);
             !row.up || node == cluster.me || cluster.should_push_state_changes_to(node)
         });
         status.by_node()
@@ -664,7 +664,7 @@ impl<'a> StateView<'a> {
         // The server's list is seconds old, and heartbeats show sooner that a connection works again.
         let failures = self.shared.cluster.host_status.unreachable.iter();
         let (unreachable, unreachable_causes) = failures
-            .filter(|(name, ..)| !self.can_reach(NodeId::from_name(name)))
+            .filter(|(name, ..)| !self.can_reach(MemberId::from_name(name)))
             .map(|(name, cause, why)| ((name.clone(), why.clone()), (name.clone(), *cause)))
             .unzip();
         let rebuilding =
@@ -672,7 +672,7 @@ impl<'a> StateView<'a> {
                 || self.is_rebuilding();
         let (clock, now) = (&self.shared.clock, self.shared.cluster.now);
         NodeStatus {
-            name: self.shared.cluster.node_name(self.shared.cluster.me),
+            name: self.shared.cluster.member_name(self.shared.cluster.me),
             id: Some(self.shared.replica.data_dir_identity().uuid.to_string()),
             epoch: self.shared.cluster.ring.epoch().get(),
             hints_held: self.shared.replica.hint_index().count() as u64,
@@ -722,7 +722,7 @@ impl<'a> StateView<'a> {
             lacks_cluster_time: self.cluster_time_ms(now).is_none(),
             oldest_pair: oldest.map(|(peer, agreed)| {
                 let ago = self.shared.cluster.now.mono.since(agreed);
-                (self.shared.cluster.node_name(peer), ago.as_secs())
+                (self.shared.cluster.member_name(peer), ago.as_secs())
             }),
             ..NodeStatus::default()
         }
@@ -747,7 +747,7 @@ impl<'a> StateView<'a> {
     fn hint_counts_by_owner(self) -> Vec<(String, u64)> {
         let totals = self.shared.replica.hint_index().totals_by_owner();
         totals
-            .map(|total| (self.shared.cluster.node_name(total.owner), total.count as u64))
+            .map(|total| (self.shared.cluster.member_name(total.owner), total.count as u64))
             .collect()
     }
 }

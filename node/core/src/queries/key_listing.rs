@@ -35,7 +35,7 @@ use quorate_model::{
     },
     versions::{VersionSet, key_listing_digest},
 };
-use quorate_ring::{NodeId, Partition, Token};
+use quorate_ring::{MemberId, Partition, Token};
 use quorate_runtime::{
     cluster::buckets::{Bucket, check_quorum_in_range},
     context::{Cx, Origin},
@@ -99,7 +99,7 @@ pub(crate) struct ListingOp {
     /// True once this round has asked all owners. Any quorum of them then ends it.
     has_called_all: bool,
     /// The nodes that have a gap at `position`, and if there are any, also the nodes that have timed out.
-    unusable_nodes: BTreeSet<NodeId>,
+    unusable_nodes: BTreeSet<MemberId>,
     items: Vec<KeyItem>,
     /// The bytes of the items in `items`.
     item_bytes: usize,
@@ -263,7 +263,7 @@ impl ListingOp {
     /// Sends the request to the remaining owners, including values in case the first source has failed.
     fn call_remaining_owners(&mut self, cx: &mut Cx<'_>) {
         let owners = self.quorums.iter().flat_map(Quorum::voters);
-        let owners: BTreeSet<NodeId> =
+        let owners: BTreeSet<MemberId> =
             owners.filter(|node| !self.pages.was_called(*node)).collect();
         let request = self.rows_request(true);
         self.pages.call_all(cx, owners, &request);
@@ -279,8 +279,8 @@ impl ListingOp {
     fn add_round_keys_to_page(
         &mut self,
         cx: &mut Cx<'_>,
-        pages: &LiteMap<NodeId, RangePage>,
-        hints: &LiteMap<NodeId, RangePage>,
+        pages: &LiteMap<MemberId, RangePage>,
+        hints: &LiteMap<MemberId, RangePage>,
     ) -> StepOutcome {
         let hinted = hints.values().flat_map(|page| &page.rows);
         let hinted: BTreeSet<&Bytes> = hinted.map(|row| &row.key).collect();
@@ -343,7 +343,7 @@ impl ListingOp {
         cx: &Cx<'_>,
         key: RecordKey,
         copies: &RowCopies<'_>,
-        pages: &LiteMap<NodeId, RangePage>,
+        pages: &LiteMap<MemberId, RangePage>,
     ) {
         let quorum = self.partition_read_quorum(
             cx,
@@ -385,7 +385,7 @@ impl ListingOp {
         cx: &Cx<'_>,
         record: RecordKey,
         copies: &RowCopies<'_>,
-        pages: &LiteMap<NodeId, RangePage>,
+        pages: &LiteMap<MemberId, RangePage>,
     ) {
         let quorum = self.partition_read_quorum(
             cx,
@@ -453,7 +453,7 @@ impl ListingOp {
         let has_responded = |node| self.pages.has_responded(node);
         let unresponsive =
             self.quorums.iter().flat_map(|quorum| quorum.missing_voters(has_responded));
-        let unresponsive: BTreeSet<NodeId> = unresponsive.collect();
+        let unresponsive: BTreeSet<MemberId> = unresponsive.collect();
         let mut message = format!(
             "too few replicas of bucket {:?} responded in time, r={} needed (no usable response \
              from {})",

@@ -15,7 +15,7 @@ use quorate_model::{
         scan::{ScanOrder, StoreRange, token_of_store_key},
     },
 };
-use quorate_ring::{NodeId, PartitionCount};
+use quorate_ring::{MemberId, PartitionCount};
 use quorate_runtime::{
     context::Cx,
     message::range_read::{
@@ -36,7 +36,7 @@ pub(super) type NextScan = Result<Option<(Table, ScanBounds)>, PageRejection>;
 /// A page that is being read.
 #[derive(Debug)]
 pub(super) struct PageRead {
-    receiver: NodeId,
+    receiver: MemberId,
     pub(super) request: ReadRange,
     pub(super) rules: ScanRules,
     /// The part of the range that is still to scan.
@@ -51,7 +51,7 @@ pub(super) struct PageRead {
 }
 
 impl PageRead {
-    pub(super) fn new(receiver: NodeId, request: ReadRange, rules: ScanRules) -> Self {
+    pub(super) fn new(receiver: MemberId, request: ReadRange, rules: ScanRules) -> Self {
         Self {
             receiver,
             remaining: scan_rules::permitted_key_range(&request),

@@ -9,7 +9,7 @@ use quorate_model::{
     quorum::Threshold,
     storage::{RecordKey, format, scan::ScanOrder},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     cluster::{buckets::Bucket, key_owners::QuorumSiteScope},
     context::Cx,
@@ -20,7 +20,7 @@ use quorate_wire::GetReply;
 use crate::strong;
 
 /// The rows that nodes have sent for one store key.
-pub(crate) type RowCopies<'a> = [(NodeId, &'a Row)];
+pub(crate) type RowCopies<'a> = [(MemberId, &'a Row)];
 
 /// The rows in the part of a range that all pages cover.
 #[derive(Debug)]
@@ -28,12 +28,12 @@ pub(crate) struct MergedPages<'a> {
     /// The last store key that all pages cover; `None` if they cover the whole range.
     pub(crate) last_key: Option<Bytes>,
     /// The rows in order, each with its sender.
-    pub(crate) rows: Vec<(NodeId, &'a Row)>,
+    pub(crate) rows: Vec<(MemberId, &'a Row)>,
 }
 
 impl<'a> MergedPages<'a> {
     pub(crate) fn from_pages(
-        pages: impl Iterator<Item = (NodeId, &'a RangePage)>,
+        pages: impl Iterator<Item = (MemberId, &'a RangePage)>,
         order: ScanOrder,
     ) -> Self {
         let mut stops = Vec::new();

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use litemap::LiteMap;
 use quorate_model::storage::{Command, IoId, ScanResult};
-use quorate_ring::{NodeId, RingEpoch};
+use quorate_ring::{MemberId, RingEpoch};
 use quorate_runtime::{
     context::Cx,
     effect::outbox::{AfterPersistAction, DigestReplyAwaitingFsync, ScanPurpose},
@@ -26,7 +26,7 @@ use crate::feeds::watchers::Watchers;
 /// The sender, id and ring epoch of a range read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PageRequester {
-    pub(crate) from: NodeId,
+    pub(crate) from: MemberId,
     pub(crate) id: RpcId,
     pub(crate) epoch: RingEpoch,
 }

@@ -22,7 +22,7 @@ use quorate_model::{
     storage::{RecordKey, lost_range::CORRUPTION_ADVICE, scan::ScanOrder, secondary_index},
     versions::key_listing_digest,
 };
-use quorate_ring::{NodeId, Partition};
+use quorate_ring::{MemberId, Partition};
 use quorate_runtime::{
     context::{Cx, Origin},
     effect::{internal_message::LocalWorkResult, observability_event::Event},
@@ -74,7 +74,7 @@ pub(crate) struct QueryOp {
     quorums: BTreeSet<Quorum>,
     pages: ScatterGather<ReadRange, RangePage>,
     /// The rejections in this round. Their senders stay pending, and are retried.
-    rejections: LiteMap<NodeId, PageRejection>,
+    rejections: LiteMap<MemberId, PageRejection>,
     /// The rows of this round that are not examined yet. The first of them has the number `taken`.
     candidates: VecDeque<CandidateRow>,
     taken: usize,
@@ -95,7 +95,7 @@ pub(crate) struct QueryOp {
     /// For an index query, the records already in the page, to avoid duplicates.
     hits: BTreeSet<RecordKey>,
     /// The entries of an index that were found stale, by the node that has sent them.
-    stale_entries: LiteMap<NodeId, Vec<Bytes>>,
+    stale_entries: LiteMap<MemberId, Vec<Bytes>>,
     /// The instant after which the page is returned even if it is not full.
     soft_deadline: Instant,
     deadline: Instant,
@@ -210,7 +210,7 @@ impl QueryOp {
         }
     }
 
-    fn quorum_members(&self) -> BTreeSet<NodeId> {
+    fn quorum_members(&self) -> BTreeSet<MemberId> {
         self.quorums.iter().flat_map(Quorum::voters).collect()
     }
 
@@ -222,7 +222,11 @@ impl QueryOp {
     }
 
     /// Contacts more owners after a timeout or rejection. Requests values too, in case their source failed.
-    fn call_additional_owners(&mut self, cx: &mut Cx<'_>, nodes: impl IntoIterator<Item = NodeId>) {
+    fn call_additional_owners(
+        &mut self,
+        cx: &mut Cx<'_>,
+        nodes: impl IntoIterator<Item = MemberId>,
+    ) {
         self.pages.call_all(cx, nodes, &self.next_rows_request(cx, true));
     }
 
@@ -235,7 +239,7 @@ impl QueryOp {
     fn on_page(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         page: RangePage,
     ) -> Result<StepOutcome, ErrorBody> {
         cx.reserve_read_result_memory(&mut self.origin, page.size_bytes())?;
@@ -251,7 +255,7 @@ impl QueryOp {
     fn on_rejection(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         rejection: PageRejection,
     ) -> Result<(), ErrorBody> {
         self.rejections.insert(from, rejection);
@@ -267,11 +271,11 @@ impl QueryOp {
         Ok(())
     }
 
-    fn is_building_index(&self, node: NodeId) -> bool {
+    fn is_building_index(&self, node: MemberId) -> bool {
         self.rejections.get(&node) == Some(&PageRejection::IndexBuilding)
     }
 
-    fn responded_or_reachable(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+    fn responded_or_reachable(&self, cx: &Cx<'_>, node: MemberId) -> bool {
         self.pages.has_responded(node) || cx.cluster.can_reach(node)
     }
 
@@ -567,7 +571,7 @@ impl QueryOp {
         for node in
             self.quorum_members().into_iter().filter(|node| !self.pages.has_responded(*node))
         {
-            let name = cx.cluster.node_name(node);
+            let name = cx.cluster.member_name(node);
             errors.push(match self.rejections.get(&node) {
                 Some(rejection) => format!("{name}: {rejection}"),
                 None if !cx.cluster.can_reach(node) => format!("{name}: unreachable"),

@@ -16,7 +16,7 @@ use quorate_model::{
     },
     versions::digest,
 };
-use quorate_ring::{NodeId, Placement};
+use quorate_ring::{MemberId, Placement};
 use quorate_runtime::{
     context::Cx,
     message::range_read::{
@@ -308,13 +308,13 @@ pub(super) fn initial_page_metadata(
 #[derive(Debug)]
 pub(super) struct RowBuilder<'a> {
     kind: &'a RangeReadPurpose,
-    receiver: NodeId,
+    receiver: MemberId,
     /// Created lazily, because that requires a key derivation.
     hasher: Option<RecordHasher>,
 }
 
 impl<'a> RowBuilder<'a> {
-    pub(super) const fn new(kind: &'a RangeReadPurpose, receiver: NodeId) -> Self {
+    pub(super) const fn new(kind: &'a RangeReadPurpose, receiver: MemberId) -> Self {
         Self { kind, receiver, hasher: None }
     }
 

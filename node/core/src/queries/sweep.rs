@@ -15,7 +15,7 @@ use quorate_model::{
     format_gate::SWEEPS,
     quorum::{Quorum, Threshold},
 };
-use quorate_ring::{NodeId, Partition};
+use quorate_ring::{MemberId, Partition};
 use quorate_runtime::{
     cluster::{Cluster, buckets::Bucket},
     context::Cx,
@@ -35,9 +35,9 @@ pub(super) struct Sweep<H: RpcRequest, R: RpcRequest> {
     pub(super) hints: ScatterGather<H>,
     pub(super) records: ScatterGather<R>,
     /// The calls to the owners, until they are sent.
-    planned: Option<Vec<(NodeId, R)>>,
+    planned: Option<Vec<(MemberId, R)>>,
     /// The nodes whose copies this sweep does not have, or cannot rely on.
-    pub(super) missed: BTreeSet<NodeId>,
+    pub(super) missed: BTreeSet<MemberId>,
     /// After this instant, the current phase does not wait for nodes that it can do without.
     grace_ends: Instant,
     /// After this instant, the current phase waits for no node.
@@ -72,7 +72,7 @@ impl<H: RpcRequest + Clone, R: RpcRequest> Sweep<H, R> {
     }
 
     /// Discards all responses, and asks for hints. The calls to the `owners` follow later.
-    pub(super) fn begin(&mut self, cx: &mut Cx<'_>, hints: &H, owners: Vec<(NodeId, R)>) {
+    pub(super) fn begin(&mut self, cx: &mut Cx<'_>, hints: &H, owners: Vec<(MemberId, R)>) {
         self.hints.begin_next_round();
         self.records.begin_next_round();
         self.missed.clear();
@@ -97,7 +97,7 @@ impl<H: RpcRequest + Clone, R: RpcRequest> Sweep<H, R> {
     pub(super) fn advance(&mut self, cx: &mut Cx<'_>) -> Result<bool, ErrorBody> {
         loop {
             self.check_coverage(cx.cluster, Cause::ReadQuorum)?;
-            let pending: BTreeSet<NodeId> = if self.planned.is_some() {
+            let pending: BTreeSet<MemberId> = if self.planned.is_some() {
                 self.hints.pending_nodes().collect()
             } else {
                 self.records.pending_nodes().collect()
@@ -145,7 +145,7 @@ impl<H: RpcRequest + Clone, R: RpcRequest> Sweep<H, R> {
                 )
             }
             Coverage::MajoritySide if !cluster.can_reach_majority() => {
-                format!("{} reaches no majority of the nodes", cluster.machine_name(cluster.me))
+                format!("{} reaches no majority of the nodes", cluster.node_name(cluster.me))
             }
             Coverage::MajoritySide | Coverage::AnySide => return Ok(()),
         };
@@ -156,14 +156,14 @@ impl<H: RpcRequest + Clone, R: RpcRequest> Sweep<H, R> {
     fn sites_with_gaps<'c>(
         &self,
         cluster: &'c Cluster,
-        further: &BTreeSet<NodeId>,
+        further: &BTreeSet<MemberId>,
     ) -> Vec<&'c str> {
         let info = &self.bucket.info;
         let sites = cluster.ring.partition_owners_by_site(Partition(0), info.placement());
         let sites = sites.filter(|owners| {
             let missed = self.missed.union(further);
             let missed = missed.filter(|node| cluster.site_of(**node) == owners.site);
-            let machines: BTreeSet<_> = missed.map(|node| node.machine()).collect();
+            let machines: BTreeSet<_> = missed.map(|node| node.node()).collect();
             let writes =
                 Quorum::required_in_each_site(Threshold::default_for_writes(info), [*owners]);
             writes.votes_needed() <= machines.len()
@@ -179,28 +179,28 @@ pub(super) fn needs_sweep(coverage: Coverage, bucket: &Bucket) -> bool {
 
 /// Returns all nodes of the bucket's sites, since any may have been a fallback in an earlier ring. That
 /// includes the former members that have not handed off all their data.
-fn possible_hint_holders(cluster: &Cluster, bucket: &Bucket) -> BTreeSet<NodeId> {
+fn possible_hint_holders(cluster: &Cluster, bucket: &Bucket) -> BTreeSet<MemberId> {
     let rings = [&cluster.ring].into_iter().chain(&cluster.second_ring);
     let members = rings.flat_map(|ring| ring.members()).map(|member| member.id);
     let former = cluster.pending_members.keys().copied();
     let former =
         former.filter(|node| cluster.is_former_member(*node) && !cluster.is_empty_nonmember(*node));
-    let may_hold = |node: &NodeId| {
+    let may_hold = |node: &MemberId| {
         !cluster.config.dead.contains(node)
             && cluster.has_replicas_in_site(bucket.id, cluster.site_of(*node))
     };
     members.chain(former).filter(may_hold).collect()
 }
 
-fn is_reachable(cluster: &Cluster, node: NodeId) -> bool {
+fn is_reachable(cluster: &Cluster, node: MemberId) -> bool {
     cluster.can_reach(node) && cluster.is_up(node)
 }
 
 fn call_if_reachable<C: RpcRequest>(
     cx: &mut Cx<'_>,
     calls: &mut ScatterGather<C>,
-    missed: &mut BTreeSet<NodeId>,
-    node: NodeId,
+    missed: &mut BTreeSet<MemberId>,
+    node: MemberId,
     call: C,
 ) {
     if is_reachable(cx.cluster, node) {

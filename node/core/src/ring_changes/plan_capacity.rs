@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use litemap::LiteMap;
-use quorate_ring::{ChangePlan, Member, NodeId, RangeOwners};
+use quorate_ring::{ChangePlan, Member, MemberId, RangeOwners};
 use quorate_runtime::message::ring_change::RingChangeProgress;
 
 use super::plan_sizes::{PlanSizes, scale};
@@ -22,7 +22,7 @@ const LISTED_NAMES_MAX: usize = 12;
 pub(super) fn disk_space_warnings(
     plan: &ChangePlan,
     sizes: Option<PlanSizes>,
-    reports: &LiteMap<NodeId, RingChangeProgress>,
+    reports: &LiteMap<MemberId, RingChangeProgress>,
 ) -> Vec<String> {
     let sizes = sizes.unwrap_or_else(|| PlanSizes::uniform(plan));
     let (mut on_disk, mut stored) = (0, 0);
@@ -37,7 +37,7 @@ pub(super) fn disk_space_warnings(
     let remedy = if keeps_shards { "lower its weight" } else { "free space, or enlarge its disk" };
     let warning = |node @ Member { id, name, .. }: &Member| {
         // The shards of a node share its disk.
-        let free = reports.iter().find(|(shard, _)| shard.shares_machine_with(*id))?.1.disk_free;
+        let free = reports.iter().find(|(shard, _)| shard.shares_node_with(*id))?.1.disk_free;
         let shards = plan.ring.shards().iter().map(|shard| sizes.of_node(node.id_of_shard(shard)));
         let incoming = scale(shards.map(|shard| shard.incoming).sum(), on_disk, stored);
         // Old copies are deleted only after the ring change, and the storage engine needs spare space.
@@ -115,7 +115,7 @@ pub(super) fn new_zone_warnings(plan: &ChangePlan) -> Vec<String> {
 /// Warns if a plan adds nodes or changes weights, but takes no data from the fullest nodes of a site.
 pub(super) fn nodes_stay_full_warnings(
     plan: &ChangePlan,
-    is_disk_full: &dyn Fn(NodeId) -> bool,
+    is_disk_full: &dyn Fn(MemberId) -> bool,
 ) -> Vec<String> {
     let sites = plan.old.sites();
     sites.filter_map(|site| site_nodes_stay_full_warning(plan, site, is_disk_full)).collect()
@@ -124,7 +124,7 @@ pub(super) fn nodes_stay_full_warnings(
 fn site_nodes_stay_full_warning(
     plan: &ChangePlan,
     site: &str,
-    is_disk_full: &dyn Fn(NodeId) -> bool,
+    is_disk_full: &dyn Fn(MemberId) -> bool,
 ) -> Option<String> {
     let old = || plan.old.members_in_site(site);
     let new = || plan.ring.members_in_site(site);
@@ -214,14 +214,14 @@ mod tests {
         let ring = Ring::initial(members, PartitionCount::new(64).unwrap(), 1, 4).unwrap();
         let config = ClusterConfig::initial(ring);
         let mut staged = StagedChanges::new(config.epoch);
-        staged.stage(NodeId::from_name("n1"), Change::Join(member((9, zone))));
+        staged.stage(MemberId::from_name("n1"), Change::Join(member((9, zone))));
         let buckets = ns.iter().map(|n| (format!("b{n}"), Placement::new(*n)));
         ChangePlan::new(&config, &staged, BucketPlacements(buckets.collect())).unwrap()
     }
 
     #[test]
     fn bucket_on_every_node_does_not_change_remedy() {
-        let is_full = |node| node == NodeId::from_name("n2");
+        let is_full = |node| node == MemberId::from_name("n2");
         let warning = |ns| {
             nodes_stay_full_warnings(&plan_join_for_buckets("a b c", "a", ns), &is_full).concat()
         };
@@ -248,7 +248,7 @@ mod tests {
                 disk_free,
                 ..RingChangeProgress::default()
             };
-            let reports = ["n1", "n2", "n9"].map(|name| (NodeId::from_name(name), report));
+            let reports = ["n1", "n2", "n9"].map(|name| (MemberId::from_name(name), report));
             disk_space_warnings(&plan_join("a a a", "a"), None, &reports.into_iter().collect())
         };
         let expected = "n9 will receive about 120 MiB and has 130 MiB free: lower its weight";
@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn node_with_full_disk_counts_as_fullest() {
-        let is_full = |node| node == NodeId::from_name("n1");
+        let is_full = |node| node == MemberId::from_name("n1");
         let warning =
             |zone| nodes_stay_full_warnings(&plan_join("a a b b c", zone), &is_full).concat();
         assert!(warning("c").contains("fullest node: n1."));

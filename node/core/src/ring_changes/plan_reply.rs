@@ -10,7 +10,7 @@ use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_model::{format_gate, storage::scan::StoreRange};
 use quorate_ring::{
-    Change, ChangePlan, ClusterConfig, NodeId, Phase, Ring, SHARDS_MAX, Shard, ShardCount,
+    Change, ChangePlan, ClusterConfig, MemberId, Phase, Ring, SHARDS_MAX, Shard, ShardCount,
     StagedChanges,
 };
 use quorate_runtime::{
@@ -49,11 +49,11 @@ struct ClusterSnapshot {
     ring: Arc<Ring>,
     catalogue: Catalogue,
     staged: Vec<String>,
-    reports: LiteMap<NodeId, RingChangeProgress>,
-    down: BTreeSet<NodeId>,
+    reports: LiteMap<MemberId, RingChangeProgress>,
+    down: BTreeSet<MemberId>,
     /// The nodes that the plan declares dead, but that are up.
-    running_dead: Vec<NodeId>,
-    blockers: BTreeMap<NodeId, ConditionKind>,
+    running_dead: Vec<MemberId>,
+    blockers: BTreeMap<MemberId, ConditionKind>,
     /// The number of shards that all nodes run, if a sole node gets company and none is staged.
     unused_shards: Option<ShardCount>,
 }
@@ -62,7 +62,7 @@ impl ClusterSnapshot {
     fn new(
         cluster: &Cluster,
         staged: &StagedChanges,
-        reports: LiteMap<NodeId, RingChangeProgress>,
+        reports: LiteMap<MemberId, RingChangeProgress>,
         plan: &ChangePlan,
     ) -> Self {
         let nodes = || plan.nodes.keys().copied();
@@ -95,7 +95,7 @@ pub(super) fn respond_with_plan(
     origin: Origin,
     deadline: Instant,
     staged: &StagedChanges,
-    reports: LiteMap<NodeId, RingChangeProgress>,
+    reports: LiteMap<MemberId, RingChangeProgress>,
     plan: Arc<ChangePlan>,
 ) {
     let cluster = Arc::new(ClusterSnapshot::new(cx.cluster, staged, reports, &plan));
@@ -108,9 +108,9 @@ pub(super) fn respond_with_plan(
         ReadRange { fence: EpochFence::Off, ..ReadRange::new(kind, StoreRange::default(), 1) };
     let can_measure =
         format_gate::SIZE_SAMPLES.is_enabled_at_version(cx.cluster.cluster_format_version());
-    let mut members: Vec<NodeId> = plan.old.members().iter().map(|member| member.id).collect();
+    let mut members: Vec<MemberId> = plan.old.members().iter().map(|member| member.id).collect();
     members.retain(|node| can_measure && cx.cluster.is_up(*node) && !plan.dead.contains(node));
-    let finish = move |cx: &mut Cx<'_>, samples: Vec<(NodeId, BucketSizeSample)>| {
+    let finish = move |cx: &mut Cx<'_>, samples: Vec<(MemberId, BucketSizeSample)>| {
         let (cluster, plan) = (cluster.clone(), plan.clone());
         cx.out.push(NodeOutput::Compute(Computation::new(move || {
             let response = Response::Plan(Box::new(describe(&cluster, &plan, &samples)));
@@ -136,7 +136,7 @@ pub(super) fn respond_with_plan(
 fn describe(
     cluster: &ClusterSnapshot,
     plan: &ChangePlan,
-    samples: &[(NodeId, BucketSizeSample)],
+    samples: &[(MemberId, BucketSizeSample)],
 ) -> RingPlan {
     let mut catalogue = cluster.catalogue.clone();
     catalogue.set_placements(&plan.ring, &plan.buckets);
@@ -171,7 +171,7 @@ fn describe_without_sizes(
     catalogue: &Catalogue,
     plan: &ChangePlan,
 ) -> RingPlan {
-    let member = |node: NodeId| {
+    let member = |node: MemberId| {
         let member = plan.ring.member(node).or_else(|| plan.old.member(node));
         member.expect("a plan names only the members of its rings")
     };
@@ -235,13 +235,13 @@ fn plan_warnings(
     let placements = cluster.catalogue.distinct_placements();
     let mut members = ring_change_participants(&plan.old, &plan.ring, &placements);
     members.retain(|node| !plan.dead.contains(node));
-    let whole_nodes = |members: BTreeSet<NodeId>| -> BTreeSet<NodeId> {
+    let whole_nodes = |members: BTreeSet<MemberId>| -> BTreeSet<MemberId> {
         members.into_iter().map(|member| plan.node_of(member)).collect()
     };
     let blockers: BTreeMap<_, _> =
         cluster.blockers.iter().map(|(member, kind)| (plan.node_of(*member), *kind)).collect();
-    let is_node_down = |member: &NodeId| {
-        let mut shards = plan.nodes.keys().filter(|shard| shard.shares_machine_with(*member));
+    let is_node_down = |member: &MemberId| {
+        let mut shards = plan.nodes.keys().filter(|shard| shard.shares_node_with(*member));
         shards.all(|shard| cluster.down.contains(shard))
     };
     let (down, down_shards) = (&members & &cluster.down).into_iter().partition(is_node_down);
@@ -250,7 +250,7 @@ fn plan_warnings(
         .filter(|node| cluster.config.is_suspended_for_rebuild(*node) && !plan.dead.contains(node));
     let rebuilt = whole_nodes(rebuilt.collect());
     let running_dead = cluster.running_dead.iter().map(|member| plan.node_of(*member));
-    let running_dead = merge_rows(running_dead, |node| node.machine(), |_, _| {});
+    let running_dead = merge_rows(running_dead, |node| node.node(), |_, _| {});
     let (members, down) = (whole_nodes(members), whole_nodes(down));
     let config = &cluster.config;
     let name = |node| {

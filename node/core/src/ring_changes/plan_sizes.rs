@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_model::storage::BucketId;
-use quorate_ring::{ChangePlan, NodeId, Partition, PartitionCount, Placement, Token};
+use quorate_ring::{ChangePlan, MemberId, Partition, PartitionCount, Placement, Token};
 use quorate_runtime::message::range_read::BucketSizeSample;
 
 /// A sample is extrapolated only if it is this many times as large as the key in which it ends. Otherwise the
@@ -26,9 +26,9 @@ pub(super) struct NodeBytes {
 /// The sizes of a plan.
 #[derive(Debug, Default)]
 pub(super) struct PlanSizes {
-    nodes: BTreeMap<NodeId, NodeBytes>,
+    nodes: BTreeMap<MemberId, NodeBytes>,
     /// By partition and new owner.
-    moves: BTreeMap<(Partition, NodeId), u64>,
+    moves: BTreeMap<(Partition, MemberId), u64>,
 }
 
 impl PlanSizes {
@@ -36,9 +36,9 @@ impl PlanSizes {
     pub(super) fn from_samples<'a>(
         plan: &ChangePlan,
         buckets: &BTreeMap<BucketId, Placement>,
-        samples: impl Iterator<Item = (NodeId, &'a BucketSizeSample)>,
+        samples: impl Iterator<Item = (MemberId, &'a BucketSizeSample)>,
     ) -> Option<Self> {
-        let mut by_bucket: BTreeMap<BucketId, BTreeMap<NodeId, &BucketSizeSample>> =
+        let mut by_bucket: BTreeMap<BucketId, BTreeMap<MemberId, &BucketSizeSample>> =
             BTreeMap::new();
         for (node, sample) in samples {
             by_bucket.entry(sample.bucket).or_default().insert(node, sample);
@@ -90,11 +90,11 @@ impl PlanSizes {
         sizes
     }
 
-    pub(super) fn of_node(&self, node: NodeId) -> NodeBytes {
+    pub(super) fn of_node(&self, node: MemberId) -> NodeBytes {
         self.nodes.get(&node).copied().unwrap_or_default()
     }
 
-    pub(super) fn of_move(&self, partition: Partition, to: NodeId) -> u64 {
+    pub(super) fn of_move(&self, partition: Partition, to: MemberId) -> u64 {
         self.moves.get(&(partition, to)).copied().unwrap_or(0)
     }
 
@@ -112,7 +112,7 @@ pub(super) fn scale(value: u64, all: u128, part: u128) -> u64 {
 fn range_sizes(
     plan: &ChangePlan,
     placement: Placement,
-    samples: &BTreeMap<NodeId, &BucketSizeSample>,
+    samples: &BTreeMap<MemberId, &BucketSizeSample>,
 ) -> Option<Vec<u64>> {
     let ranges = plan.ranges();
     let read_by_owners = |range| {
@@ -122,7 +122,7 @@ fn range_sizes(
     };
     let read: Vec<Vec<_>> = (0..ranges.count()).map(Partition).map(read_by_owners).collect();
     let stale = stale_owners(&read);
-    let best = |owners: &Vec<(NodeId, RangeSample)>| {
+    let best = |owners: &Vec<(MemberId, RangeSample)>| {
         let current = owners.iter().filter(|(owner, _)| !stale.contains(owner));
         current.map(|(_, sample)| *sample).max().unwrap_or_default()
     };
@@ -142,8 +142,8 @@ fn range_sizes(
 ///
 /// A node that has been down has less to read. It gets further than the others, so its sample would be
 /// preferred.
-fn stale_owners(ranges: &[Vec<(NodeId, RangeSample)>]) -> BTreeSet<NodeId> {
-    let mut totals: BTreeMap<NodeId, (u128, u128)> = BTreeMap::new();
+fn stale_owners(ranges: &[Vec<(MemberId, RangeSample)>]) -> BTreeSet<MemberId> {
+    let mut totals: BTreeMap<MemberId, (u128, u128)> = BTreeMap::new();
     for owners in ranges {
         for (owner, own) in owners {
             for (_, other) in
@@ -213,7 +213,7 @@ mod tests {
             stopped_in,
         };
         let samples: Vec<_> = samples.iter().map(sample).collect();
-        let samples = ["n1", "n2"].map(NodeId::from_name).into_iter().zip(&samples);
+        let samples = ["n1", "n2"].map(MemberId::from_name).into_iter().zip(&samples);
         let sizes = PlanSizes::from_samples(&plan, &[(BUCKET, Placement::new(2))].into(), samples);
         sizes.map(|sizes| sizes.of_all_moves())
     }

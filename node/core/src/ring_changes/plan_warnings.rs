@@ -10,7 +10,7 @@ use quorate_model::{
     quorum::{Quorum, QuorumSettings, SloppyFallbacks, Threshold},
     versions::mode::{self, ReplicationProtocol},
 };
-use quorate_ring::{ChangePlan, NodeId, Partition, Placement, Ring, Token};
+use quorate_ring::{ChangePlan, MemberId, Partition, Placement, Ring, Token};
 use quorate_runtime::cluster::buckets::DEFAULT_REPLICAS;
 use quorate_wire::{BucketInfo, ConditionKind};
 
@@ -20,10 +20,10 @@ pub(super) struct PlanWarningInputs<'a> {
     pub(super) plan: &'a ChangePlan,
     pub(super) buckets: &'a [BucketInfo],
     /// The participants of the change that are down and not declared dead.
-    pub(super) down: BTreeSet<NodeId>,
+    pub(super) down: BTreeSet<MemberId>,
     /// The nodes that are declared dead, but are up.
-    pub(super) running_dead: Vec<NodeId>,
-    pub(super) name: &'a dyn Fn(NodeId) -> String,
+    pub(super) running_dead: Vec<MemberId>,
+    pub(super) name: &'a dyn Fn(MemberId) -> String,
 }
 
 /// Names the kinds of request that fail in this bucket without a write quorum.
@@ -64,7 +64,7 @@ pub(super) fn describe_site_loss_impact(ring: &Ring, buckets: &[BucketInfo]) -> 
         for bucket in buckets {
             let owners = ring.partition_owners(Partition(0), bucket.placement());
             let is_there =
-                |node: &&NodeId| ring.member(**node).is_some_and(|member| member.site == site);
+                |node: &&MemberId| ring.member(**node).is_some_and(|member| member.site == site);
             let there = owners.iter().filter(is_there).count();
             match mode::bucket_rules(bucket).protocol {
                 _ if there == 0 => {}
@@ -148,7 +148,11 @@ impl PlanWarningInputs<'_> {
     }
 
     /// Warns about a participant's health condition, if the condition could stall the change.
-    pub(super) fn health_warning(&self, node: NodeId, condition: ConditionKind) -> Option<String> {
+    pub(super) fn health_warning(
+        &self,
+        node: MemberId,
+        condition: ConditionKind,
+    ) -> Option<String> {
         let name = (self.name)(node);
         if condition != ConditionKind::DiskFull {
             return Some(format!(
@@ -165,13 +169,13 @@ impl PlanWarningInputs<'_> {
         })
     }
 
-    fn down_node_warning(&self, node: NodeId) -> String {
+    fn down_node_warning(&self, node: MemberId) -> String {
         let name = (self.name)(node);
         let advice = self.advice_for_lost_node(node);
         format!("{name} is down: the change waits until it is back. {advice}")
     }
 
-    fn running_node_warning(&self, node: NodeId) -> String {
+    fn running_node_warning(&self, node: MemberId) -> String {
         let name = (self.name)(node);
         format!(
             "{name} is running, but is declared dead, so the commit will be rejected. To keep it: \
@@ -179,7 +183,7 @@ impl PlanWarningInputs<'_> {
         )
     }
 
-    fn advice_for_lost_node(&self, node: NodeId) -> String {
+    fn advice_for_lost_node(&self, node: MemberId) -> String {
         let name = (self.name)(node);
         format!("If it is stopped and will not come back: quorate ring stage remove {name} --dead")
     }
@@ -224,8 +228,8 @@ impl PlanWarningInputs<'_> {
             let new_partition = new.partitions().partition_of_token(token);
             let owners = [(self.old, old_partition), (new, new_partition)]
                 .map(|(ring, partition)| ring.partition_owners(partition, bucket.placement()));
-            let is_spare = |node: &NodeId| {
-                !is_down(*node) && !owners.iter().flatten().any(|it| it.shares_machine_with(*node))
+            let is_spare = |node: &MemberId| {
+                !is_down(*node) && !owners.iter().flatten().any(|it| it.shares_node_with(*node))
             };
             // Fallbacks are counted only in a single site, where any of them can replace any owner.
             let is_sloppy = bucket.sloppy
@@ -299,7 +303,7 @@ mod tests {
         let config = ClusterConfig::initial(ring);
         let mut staged = StagedChanges::new(config.epoch);
         for (name, change) in changes {
-            staged.stage(NodeId::from_name(name), change);
+            staged.stage(MemberId::from_name(name), change);
         }
         let plan = ChangePlan::new(&config, &staged, Placement::new(3)).unwrap();
         let bucket = BucketInfo { name: "b".to_owned(), n, w, sloppy, ..BucketInfo::default() };
@@ -307,9 +311,9 @@ mod tests {
             old: &config.ring,
             plan: &plan,
             buckets: &[bucket],
-            down: down.iter().map(|name| NodeId::from_name(name)).collect(),
+            down: down.iter().map(|name| MemberId::from_name(name)).collect(),
             running_dead: (plan.dead.iter().copied())
-                .filter(|dead| !down.iter().any(|name| NodeId::from_name(name) == *dead))
+                .filter(|dead| !down.iter().any(|name| MemberId::from_name(name) == *dead))
                 .collect(),
             name: &|node| {
                 let member = plan.ring.member(node);

@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use litemap::LiteMap;
 use quorate_gossip::Instant;
-use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Phase};
+use quorate_ring::{ClusterConfig, MemberId, NodeUuid, Phase};
 use quorate_runtime::{
     cluster::{Cluster, is_ring_member},
     context::Cx,
@@ -33,9 +33,9 @@ const CLEANUP_DONE_ANNOUNCE_TIME: Duration = Duration::from_secs(1);
 /// What the other nodes have reported, and when this node reports next.
 #[derive(Debug)]
 pub(crate) struct ProgressReports {
-    latest: LiteMap<NodeId, RingChangeProgress>,
+    latest: LiteMap<MemberId, RingChangeProgress>,
     /// The members for which the current or last ring change waits.
-    participants: BTreeSet<NodeId>,
+    participants: BTreeSet<MemberId>,
     /// Whether this node's last report said that it holds no records of other owners.
     reported_clean: bool,
     /// Until when progress reports go to all neighbours, because `reported_clean` has changed.
@@ -112,7 +112,7 @@ impl ProgressReports {
     }
 
     /// Returns the recipients of this node's next report. `busy` is true while its progress is changing.
-    fn choose_recipients(&mut self, cx: &Cx<'_>, busy: bool) -> Vec<NodeId> {
+    fn choose_recipients(&mut self, cx: &Cx<'_>, busy: bool) -> Vec<MemberId> {
         let cluster = cx.cluster;
         let mut peers = cluster.all_peers();
         // A node outside the ring reports to all peers: tombstone GC waits until all know that it is empty.
@@ -140,7 +140,7 @@ impl ProgressReports {
     pub(crate) fn record_peer_report(
         &mut self,
         cx: &Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         progress: &RingChangeProgress,
     ) -> bool {
         assert_eq!(
@@ -152,22 +152,22 @@ impl ProgressReports {
     }
 
     /// Returns a peer's latest report in this epoch.
-    pub(crate) fn latest_report_from(&self, node: NodeId) -> Option<&RingChangeProgress> {
+    pub(crate) fn latest_report_from(&self, node: MemberId) -> Option<&RingChangeProgress> {
         self.latest.get(&node)
     }
 
     /// Returns all reports of this epoch, together with this node's `own`.
     pub(crate) fn reports_including_own(
         &self,
-        me: NodeId,
+        me: MemberId,
         own: &RingChangeProgress,
-    ) -> LiteMap<NodeId, RingChangeProgress> {
+    ) -> LiteMap<MemberId, RingChangeProgress> {
         let mut all = self.latest.clone();
         all.insert(me, *own);
         all
     }
 
-    pub(crate) const fn participants(&self) -> &BTreeSet<NodeId> {
+    pub(crate) const fn participants(&self) -> &BTreeSet<MemberId> {
         &self.participants
     }
 
@@ -176,7 +176,7 @@ impl ProgressReports {
         &self,
         cx: &Cx<'_>,
         directory: &DirectoryTrustState,
-        node: NodeId,
+        node: MemberId,
     ) -> NodeUuid {
         if node == cx.cluster.me {
             return cx.replica.data_dir_identity().uuid;
@@ -208,7 +208,7 @@ impl ProgressReports {
 
 /// Returns the participants of the current or last ring change, without the dead. Before the first change,
 /// returns all members.
-fn participants(cluster: &Cluster) -> BTreeSet<NodeId> {
+fn participants(cluster: &Cluster) -> BTreeSet<MemberId> {
     let config = &cluster.config;
     let Some(old) = &config.old_ring else {
         return config.members_of_either_ring().into_iter().collect();

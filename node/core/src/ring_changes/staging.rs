@@ -10,7 +10,7 @@ use quorate_model::{
     storage::{Write, cluster_state::META_STAGED_CHANGES_KEY},
 };
 use quorate_ring::{
-    Change, ChangePlan, ClusterConfig, Member, NodeId, Phase, PlanError, RingEpoch, RingError,
+    Change, ChangePlan, ClusterConfig, Member, MemberId, Phase, PlanError, RingEpoch, RingError,
     Shard, StagedChanges,
 };
 use quorate_runtime::{
@@ -110,7 +110,7 @@ impl RingChangeStaging {
     }
 
     /// Withdraws the join or the replacement that would add `node`. True if one was staged.
-    pub(crate) fn withdraw_new_node(&mut self, me: NodeId, node: NodeId) -> bool {
+    pub(crate) fn withdraw_new_node(&mut self, me: MemberId, node: MemberId) -> bool {
         withdraw_new_node(&mut self.staged, me, node)
     }
 
@@ -141,7 +141,7 @@ impl RingChangeStaging {
     }
 
     /// Sends the staged changes to a peer, if its copy has another `hash`.
-    pub(crate) fn send_to_peer_if_different(&self, cx: &mut Cx<'_>, peer: NodeId, hash: u64) {
+    pub(crate) fn send_to_peer_if_different(&self, cx: &mut Cx<'_>, peer: MemberId, hash: u64) {
         if self.staged_changes_hash() != hash {
             let message = RingMessage::Staged(self.staged.to_bytes().into());
             cx.send_ring_message(peer, RpcId(0), message);
@@ -151,7 +151,7 @@ impl RingChangeStaging {
     pub(crate) fn merge_peer_changes(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         id: RpcId,
         bytes: &Bytes,
     ) {
@@ -209,7 +209,7 @@ impl RingChangeStaging {
 /// Returns the changes to stage for `change`, given the new nodes that are already `staged`. Without this,
 /// the two would contradict or displace each other. Withdraws a join that becomes a replacement.
 fn combine_with_staged(
-    me: NodeId,
+    me: MemberId,
     staged: &mut StagedChanges,
     change: Change,
 ) -> Result<Vec<Change>, ErrorBody> {
@@ -268,7 +268,7 @@ fn combine_with_staged(
     Ok(vec![change])
 }
 
-fn withdraw_new_node(staged: &mut StagedChanges, me: NodeId, node: NodeId) -> bool {
+fn withdraw_new_node(staged: &mut StagedChanges, me: MemberId, node: MemberId) -> bool {
     let adds_node = |change: &Change| {
         let (Change::Join(new) | Change::Replace(_, new)) = change else {
             return false;
@@ -293,7 +293,7 @@ fn with_zone_and_weight(member: &Member, zone: &str, weight: u32) -> Result<Memb
 
 /// Gives `new` the zone and the weight of the member `old`, except where its configuration states them.
 fn inherit_zone_and_weight(cx: &Cx<'_>, old: &str, mut new: Member) -> Member {
-    if let Some(old) = cx.cluster.ring.member(NodeId::from_name(old)) {
+    if let Some(old) = cx.cluster.ring.member(MemberId::from_name(old)) {
         if new.zone == DEFAULT_ZONE {
             new.zone.clone_from(&old.zone);
         }
@@ -323,16 +323,16 @@ fn check_names_whole_nodes(change: &StagedChange) -> Result<(), ErrorBody> {
 }
 
 /// True if a known member is up, or is waiting to be admitted.
-pub(crate) fn is_running(cluster: &Cluster, member: NodeId) -> bool {
+pub(crate) fn is_running(cluster: &Cluster, member: MemberId) -> bool {
     cluster.is_up(member)
         || (cluster.is_unadmitted(member) && cluster.recently_asked_to_join(member))
 }
 
 /// Fails unless gossip has declared every shard of the node `name` down.
 fn check_is_down(cluster: &Cluster, name: &str) -> Result<(), ErrorBody> {
-    let node = NodeId::from_name(name);
+    let node = MemberId::from_name(name);
     let mut members = cluster.config.members_of_either_ring().into_iter();
-    if !members.any(|member| member.shares_machine_with(node) && cluster.is_up(member)) {
+    if !members.any(|member| member.shares_node_with(node) && cluster.is_up(member)) {
         return Ok(());
     }
     Err(conflict_error(format!("{name} is up, so it cannot be removed as dead"))
@@ -345,8 +345,8 @@ fn check_is_down(cluster: &Cluster, name: &str) -> Result<(), ErrorBody> {
 
 /// Returns the members that `plan` declares dead, but that respond. A suspected member does not count,
 /// because another node may have staged its removal as soon as it saw it down.
-pub(super) fn running_dead_members(cluster: &Cluster, plan: &ChangePlan) -> Vec<NodeId> {
-    let responds = |member: &NodeId| {
+pub(super) fn running_dead_members(cluster: &Cluster, plan: &ChangePlan) -> Vec<MemberId> {
+    let responds = |member: &MemberId| {
         *member == cluster.me
             || (cluster.is_up(*member)
                 && cluster.gossip.member_state(*member) == Some(MemberState::Up))
@@ -392,7 +392,7 @@ fn is_part_of_dead_node_removal(cx: &Cx<'_>, change: &StagedChange) -> bool {
 /// Converts an operator's staged change into ring changes, filling in new nodes' address, zone and weight.
 fn expand_into_ring_changes(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Change>, ErrorBody> {
     let record = |name: &str, zone: Option<&str>, weight: Option<u32>| {
-        let id = NodeId::from_name(name);
+        let id = MemberId::from_name(name);
         // A node that has just left the ring is still listed in the configuration's old ring.
         let left = cx.cluster.config.member(id);
         let known = cx.cluster.pending_members.get(&id);

@@ -24,7 +24,7 @@ pub(crate) fn ring_status(
     let rows = nodes.into_iter().map(|node| {
         let report = reports.get(&node).copied().unwrap_or_default();
         TransferRow {
-            node: cluster.node_name(node),
+            node: cluster.member_name(node),
             up: cluster.is_up(node),
             adopted: report.epoch == config.epoch.get(),
             done: report.done,
@@ -33,7 +33,7 @@ pub(crate) fn ring_status(
             clean: report.is_cleaned_up,
             progress: report.job,
             obstacle: cluster.ring_change_blocker(node),
-            unreachable_source: report.unreachable_source.map(|source| cluster.node_name(source)),
+            unreachable_source: report.unreachable_source.map(|source| cluster.member_name(source)),
             waits_for: report
                 .stall
                 .map(|cause| stall_reports::describe_stall_cause(cluster, cause)),

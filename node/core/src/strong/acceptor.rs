@@ -6,7 +6,7 @@ use quorate_model::{
     storage::{RecordKey, format},
     versions::strong::Round,
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::Cx,
     effect::observability_event::Event,
@@ -18,7 +18,7 @@ use quorate_runtime::{
 };
 
 /// Handles a proposer's request. A node that may not vote yet does not respond, so the proposer retries.
-pub(crate) fn on_paxos_request(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: StrongRequest) {
+pub(crate) fn on_paxos_request(cx: &mut Cx<'_>, from: MemberId, id: RpcId, request: StrongRequest) {
     let (record_key, round, job) = match request {
         StrongRequest::Prepare { key, round } => (key, Some(round), Job::Promise(round)),
         StrongRequest::Accept { key, record, gc_epoch } => {
@@ -55,7 +55,7 @@ pub(crate) fn on_paxos_request(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request
 /// Sends this replica's vote to the proposer, once the vote is on disk.
 pub(crate) fn on_vote_stored(
     cx: &mut Cx<'_>,
-    to: NodeId,
+    to: MemberId,
     id: RpcId,
     record_key: &RecordKey,
     done: JobResult,
@@ -83,7 +83,13 @@ pub(crate) fn on_vote_stored(
     }
 }
 
-fn send_vote(cx: &mut Cx<'_>, to: NodeId, id: RpcId, voted: AcceptorVote, record_key: &RecordKey) {
+fn send_vote(
+    cx: &mut Cx<'_>,
+    to: MemberId,
+    id: RpcId,
+    voted: AcceptorVote,
+    record_key: &RecordKey,
+) {
     let vote = match voted {
         AcceptorVote::Promised(stored) => StrongVote::Promised {
             record: stored.bytes.clone(),

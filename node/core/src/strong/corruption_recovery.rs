@@ -18,7 +18,7 @@ use quorate_model::{
     },
     versions::{VersionSet, strong::Round},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::Cx,
     effect::outbox::AfterPersistAction,
@@ -45,7 +45,7 @@ pub(crate) struct RecoveryOp {
     record_key: RecordKey,
     corruption_id: CorruptionId,
     /// All owners that serve reads, except this node and those that were declared dead.
-    other_owners: Vec<NodeId>,
+    other_owners: Vec<MemberId>,
     round: Round,
     /// The state that each owner held when it promised `round`.
     promises: ScatterGather<StrongRequest, VersionSet>,
@@ -190,7 +190,7 @@ mod tests {
     use bytes::Bytes;
     use quorate_model::gc_epoch::GcEpoch;
     use quorate_runtime::{
-        fixtures::{encoded_record, node_id, record_key},
+        fixtures::{encoded_record, member_id, record_key},
         message::Message,
         operation_table::ReplyBody,
     };
@@ -213,7 +213,7 @@ mod tests {
             let id = handle.first_rpc_id().next_round_id();
             let vote = StrongVote::Promised { record: record.clone(), gc_epoch: GcEpoch::ZERO };
             let body = ReplyBody::Message(Message::StrongVoted { id, vote });
-            let from = node_id(owner);
+            let from = member_id(owner);
             let flow = recover.on_vote(cx, Reply { from, id, body });
             assert_eq!(flow == StepOutcome::Finished, is_over);
         }

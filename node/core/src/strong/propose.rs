@@ -32,7 +32,7 @@ use quorate_model::{
         },
     },
 };
-use quorate_ring::{NodeId, Token};
+use quorate_ring::{MemberId, Token};
 use quorate_runtime::{
     cluster::hybrid_clock,
     context::{Cx, Origin},
@@ -263,7 +263,12 @@ impl ProposeOp {
     }
 
     /// Records a promise, an acceptance or a rejection.
-    fn record_vote(&mut self, cx: &mut Cx<'_>, from: NodeId, voted: &AcceptorVote) -> StepOutcome {
+    fn record_vote(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: MemberId,
+        voted: &AcceptorVote,
+    ) -> StepOutcome {
         match (&mut self.phase, voted) {
             (ProposalPhase::Preparing { newest, .. }, AcceptorVote::Promised(stored)) => {
                 self.votes.record_response(from, Vote::Granted);
@@ -433,7 +438,7 @@ impl ProposeOp {
         command: &StrongCommand,
         result: OpResult,
         state: &VersionSet,
-        accepted: &[NodeId],
+        accepted: &[MemberId],
     ) -> Response {
         let key = self.record_key.to_string();
         let error = |code, message| Response::Error(ErrorBody::new(code, message));
@@ -674,7 +679,7 @@ impl ProposeOp {
     /// Fails the waiting writes, with an error that makes the nodes which forwarded them ask another owner.
     fn fail_over_to_other_owner(&mut self, cx: &mut Cx<'_>, why: &str) -> StepOutcome {
         for write in self.waiting.drain() {
-            let name = cx.cluster.node_name(cx.cluster.me);
+            let name = cx.cluster.member_name(cx.cluster.me);
             let error = if write.was_proposed {
                 let key = &self.record_key;
                 let message = format!(

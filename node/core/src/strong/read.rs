@@ -21,7 +21,7 @@ use quorate_model::{
     storage::{RecordKey, format, lost_range::CORRUPTION_ADVICE},
     versions::{VersionSet, strong::Ballot},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     cluster::buckets::Bucket,
     context::{Cx, Origin},
@@ -152,7 +152,7 @@ impl StrongReadOp {
     }
 
     /// Asks a node for its state. A large value is left out unless `full` is set.
-    fn fetch_from(&mut self, cx: &mut Cx<'_>, node: NodeId, full: bool) {
+    fn fetch_from(&mut self, cx: &mut Cx<'_>, node: MemberId, full: bool) {
         let mut fetch = Fetch {
             key: self.record_key.clone(),
             digest_threshold: (!full).then_some(cx.limits.digest_threshold),
@@ -249,7 +249,7 @@ impl StrongReadOp {
     fn record_owner_state(
         &mut self,
         cx: &mut Cx<'_>,
-        node: NodeId,
+        node: MemberId,
         state: OwnerPaxosState,
     ) -> StepOutcome {
         if let Some(stored) = &state.stored

@@ -22,7 +22,7 @@ use quorate_model::{
     },
     versions::strong::apply,
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     cluster::{buckets::Bucket, hybrid_clock::cluster_time_unknown_error},
     context::{Cx, Origin},
@@ -99,7 +99,7 @@ pub(crate) fn write(
 
 /// True if `sender` has avoided an owner that is busy proposing other nodes' writes to the key. Only owners
 /// can see that, so this node forwards the write once more. An owner's write is never forwarded again.
-fn sender_bypassed_active_proposer(cx: &Cx<'_>, sender: NodeId, key: &RecordKey) -> bool {
+fn sender_bypassed_active_proposer(cx: &Cx<'_>, sender: MemberId, key: &RecordKey) -> bool {
     cx.active_proposer(key).is_some_and(|active| {
         let owners = cx.cluster.owners(key);
         let mut preferred = owners.iter().take_while(|node| **node != cx.cluster.me);
@@ -121,7 +121,7 @@ fn propose(
         return Err(cluster_time_unknown_error());
     }
     if !cx.may_vote_in_paxos(&write.record_key) {
-        let (name, key) = (cx.cluster.node_name(cx.cluster.me), &write.record_key);
+        let (name, key) = (cx.cluster.member_name(cx.cluster.me), &write.record_key);
         let (message, advice) = if is_in_lost_range(&cx.cluster.gaps, key.bucket, key.token) {
             (format!("{name} cannot vote on key {key}"), CORRUPTION_ADVICE)
         } else {

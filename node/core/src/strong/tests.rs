@@ -10,9 +10,9 @@ use quorate_model::{
     storage::{RecordKey, Table, Write, format, gc_epochs::slot_of_token, scan::StoreRange},
     versions::{HlcTimestamp, VersionSet, VersionVector, digest, strong::Round},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
-    fixtures::{encoded_record, node_id, ring_change_config, stable_config},
+    fixtures::{encoded_record, member_id, ring_change_config, stable_config},
     message::{
         Message, ReplicaKeyState, RpcId, WriteAck,
         fetch_record::FetchReply,
@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// Returns the record key and the owners of a strong key.
-fn locate(fixture: &Fixture, key: &str) -> (RecordKey, Vec<NodeId>) {
+fn locate(fixture: &Fixture, key: &str) -> (RecordKey, Vec<MemberId>) {
     let cluster = &fixture.node.shared.cluster;
     let bucket = cluster.catalogue.find("strong").unwrap();
     let record_key = cluster.record_key(&bucket, &Bytes::copy_from_slice(key.as_bytes()), &[]);
@@ -43,7 +43,7 @@ fn locate(fixture: &Fixture, key: &str) -> (RecordKey, Vec<NodeId>) {
 fn first_owner() -> (Fixture, String) {
     let fixture = with_bucket("strong");
     let mut keys = (0..1_000).map(|number| number.to_string());
-    let key = keys.find(|key| locate(&fixture, key).1[0] == node_id(1));
+    let key = keys.find(|key| locate(&fixture, key).1[0] == member_id(1));
     (fixture, key.unwrap())
 }
 
@@ -51,7 +51,7 @@ fn decode(fixture: &Fixture, key: &str, record: &Bytes) -> VersionSet {
     format::decode(&locate(fixture, key).0, record).unwrap().version_set
 }
 
-fn paxos_requests(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, StrongRequest))> {
+fn paxos_requests(fixture: &mut Fixture) -> Vec<(MemberId, (RpcId, StrongRequest))> {
     fixture.take_sent_messages(|message| match message {
         Message::Strong { id, request, .. } => Some((*id, request.clone())),
         _ => None,
@@ -104,7 +104,7 @@ fn respond_to_fetch(
     state: ReplicaKeyState,
     accepted: bool,
     digest: bool,
-) -> NodeId {
+) -> MemberId {
     let [(from, id)] = take_fetches(fixture)[..] else {
         panic!("one owner is asked at a time");
     };
@@ -155,7 +155,7 @@ fn slow_local_proposal_is_retried_at_another_owner() {
 #[test]
 fn rebuilding_replica_forwards_strong_write_immediately() {
     let (mut fixture, key) = first_owner();
-    let suspended = fixture.config().with_suspended_members(&[node_id(1)], String::new());
+    let suspended = fixture.config().with_suspended_members(&[member_id(1)], String::new());
     fixture.adopt_config(&suspended);
     strong_put(&mut fixture, &key);
     assert_eq!(paxos_requests(&mut fixture), []);
@@ -181,8 +181,8 @@ fn strong_read_contacts_all_owners_before_write_back() {
     respond_to_fetch(&mut fixture, ReplicaKeyState::Absent, true, false);
     assert_eq!(paxos_requests(&mut fixture), [], "the third owner may have it");
     respond_to_fetch(&mut fixture, ReplicaKeyState::Absent, false, false);
-    let contacted: Vec<NodeId> = fixture.sent.iter().map(|(to, _)| *to).collect();
-    assert!(contacted.contains(&node_id(2)) && contacted.contains(&node_id(3)));
+    let contacted: Vec<MemberId> = fixture.sent.iter().map(|(to, _)| *to).collect();
+    assert!(contacted.contains(&member_id(2)) && contacted.contains(&member_id(3)));
     grant_all_votes(&mut fixture, &key);
     assert_eq!(fixture.expect_get_reply(get).version, Some(1));
 }
@@ -227,7 +227,7 @@ fn strong_read_contacts_both_rings_during_ring_change() {
     assert_eq!(take_fetches(&mut fixture).len(), 3);
 }
 
-fn gc_messages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, GcMessage))> {
+fn gc_messages(fixture: &mut Fixture) -> Vec<(MemberId, (RpcId, GcMessage))> {
     fixture.take_sent_messages(|message| match message {
         Message::Gc { id, body } => Some((*id, body.clone())),
         _ => None,
@@ -394,13 +394,13 @@ fn strong_feed_returns_write_that_only_one_replica_has_accepted() {
         ..FeedRequest::default()
     }));
     for read in fixture.take_range_reads() {
-        let listed = Vec::from_iter((read.to == node_id(2)).then(|| name.clone()));
+        let listed = Vec::from_iter((read.to == member_id(2)).then(|| name.clone()));
         fixture.receive_peer_page(&read, Ok(crate::feeds::tests::peer_page(read.to, listed)));
     }
     // The read asks a majority, and then the third owner.
     for _ in 0..2 {
         for (from, id) in take_fetches(&mut fixture) {
-            let state = if from == node_id(2) {
+            let state = if from == member_id(2) {
                 ReplicaKeyState::Present(record.clone())
             } else {
                 ReplicaKeyState::Absent
@@ -433,7 +433,7 @@ fn strong_write_needs_majority_in_both_rings() {
     // Only n3 promises and accepts. With n1, that is a majority of the old owners alone.
     for _ in 0..2 {
         let (_, (id, request)) =
-            paxos_requests(&mut fixture).into_iter().find(|(to, _)| *to == node_id(3)).unwrap();
+            paxos_requests(&mut fixture).into_iter().find(|(to, _)| *to == member_id(3)).unwrap();
         let vote = if let StrongRequest::Accept { record, .. } = request {
             StrongVote::accepted(decode(&fixture, &key, &record).ballot().unwrap())
         } else {

@@ -13,10 +13,10 @@ use quorate_model::{
     },
     versions::fixtures::{dot_allocator, put},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     effect::observability_event::Event,
-    fixtures::node_id,
+    fixtures::member_id,
     message::{
         Message, ReplicaKeyState, RpcId,
         anti_entropy::{
@@ -28,7 +28,7 @@ use quorate_runtime::{
 
 use crate::node::fixture::Fixture;
 
-fn take_tree_messages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, TreeMessage))> {
+fn take_tree_messages(fixture: &mut Fixture) -> Vec<(MemberId, (RpcId, TreeMessage))> {
     fixture.take_sent_messages(|message| match message {
         Message::Tree { id, body } => Some((*id, body.clone())),
         _ => None,
@@ -78,7 +78,7 @@ fn run_until_transfer(
         let mut first_transfer = None;
         for (from, (id, request)) in take_tree_messages(fixture) {
             match peer_response(request, peer_key, is_incomplete) {
-                _ if from != node_id(2) => {}
+                _ if from != member_id(2) => {}
                 Ok(body) => fixture.receive_from(from, Message::Tree { id, body }),
                 Err(transfer) => first_transfer = first_transfer.or(Some((id, *transfer))),
             }
@@ -123,7 +123,7 @@ fn session_fails_when_peer_cannot_list_keys() {
             },
             _ => TreeMessage::Pushed { failed: 0 },
         };
-        fixture.receive_from(node_id(2), Message::Tree { id, body });
+        fixture.receive_from(member_id(2), Message::Tree { id, body });
         let pairs = fixture.node.state_view().peer_sync_reports();
         assert!(pairs.iter().all(|pair| pair.agreed_ms_ago.is_none()));
         if pairs.iter().any(|pair| pair.last_error.contains("cannot be scanned")) {
@@ -145,7 +145,7 @@ fn pull_returns_record_larger_than_batch_limit() {
     fixture.receive(2, Message::Tree { id, body });
     let records =
         vec![(fixture.record_key("cart"), ReplicaKeyState::Present(record), GcEpoch::ZERO)];
-    let response = (node_id(2), (id, TreeMessage::Pulled { records }));
+    let response = (member_id(2), (id, TreeMessage::Pulled { records }));
     assert!(take_tree_messages(&mut fixture).contains(&response));
 }
 

@@ -11,7 +11,7 @@ use quorate_model::storage::{
 use quorate_runtime::{
     cluster::buckets::Catalogue,
     effect::observability_event::Event,
-    fixtures::{node_id, ring_for},
+    fixtures::{member_id, ring_for},
     message::range_read::{RangeReadPurpose, ReadRange},
 };
 use quorate_wire::{BucketOptions, IndexInfo};
@@ -38,7 +38,7 @@ fn put_small(fixture: &mut Fixture, key: &str) -> u64 {
 fn with_two_buckets() -> (Fixture, BucketId) {
     let mut fixture = Fixture::new(3);
     change_buckets(&mut fixture, |catalogue| {
-        catalogue.create(node_id(2), "small", &BucketOptions::default(), &ring_for(3)).unwrap();
+        catalogue.create(member_id(2), "small", &BucketOptions::default(), &ring_for(3)).unwrap();
     });
     for number in 0..LARGE_BUCKET_KEYS {
         fixture.put(&number.to_string(), |write| write.w = Some(1));
@@ -57,7 +57,7 @@ fn with_two_buckets() -> (Fixture, BucketId) {
 fn drop_is_reported_even_if_same_configuration_recreates_bucket() {
     let mut fixture = Fixture::new(3);
     let create = |catalogue: &mut Catalogue| {
-        catalogue.create(node_id(2), "small", &BucketOptions::default(), &ring_for(3)).unwrap();
+        catalogue.create(member_id(2), "small", &BucketOptions::default(), &ring_for(3)).unwrap();
     };
     change_buckets(&mut fixture, create);
     change_buckets(&mut fixture, |catalogue| {
@@ -130,7 +130,7 @@ fn bucket_drop_resumes_after_restart() {
 fn merkle_trees_match_records_after_new_bucket_is_dropped_just_before_restart() {
     let mut fixture = Fixture::new(3);
     change_buckets(&mut fixture, |catalogue| {
-        catalogue.create(node_id(2), "small", &BucketOptions::default(), &ring_for(3)).unwrap();
+        catalogue.create(member_id(2), "small", &BucketOptions::default(), &ring_for(3)).unwrap();
     });
     let cluster = &fixture.node.shared.cluster;
     let small = cluster.catalogue.find("small").unwrap();
@@ -176,7 +176,7 @@ fn listing_and_index_build_scan_only_their_bucket() {
     change_buckets(&mut fixture, |catalogue| {
         let index =
             IndexInfo { name: "t".to_owned(), pointer: "/t".to_owned(), ..IndexInfo::default() };
-        catalogue.create_index(node_id(2), "small", &index).unwrap();
+        catalogue.create_index(member_id(2), "small", &index).unwrap();
     });
     fixture.advance_ms(10_000);
     assert_eq!(fixture.scanned, [(bucket, 2 * SMALL_BUCKET_KEYS)].into());

@@ -5,9 +5,9 @@
 use std::time::Duration;
 
 use quorate_model::{gc_epoch::GcEpoch, storage::RecordKey};
-use quorate_ring::{NodeId, NodeUuid};
+use quorate_ring::{MemberId, NodeUuid};
 use quorate_runtime::{
-    fixtures::{node_id, record_key, ring_change_config, ring_for},
+    fixtures::{member_id, record_key, ring_change_config, ring_for},
     message::{
         ForwardRequest, Message, ReplicaKeyState, RpcId, fetch_record::FetchReply,
         ring_change::RingMessage,
@@ -22,7 +22,7 @@ use crate::node::fixture::Fixture;
 
 /// A write that the node has forwarded to a replica.
 struct SentForward {
-    to: NodeId,
+    to: MemberId,
     id: RpcId,
     write: WriteRequest,
     is_fallback: bool,
@@ -92,14 +92,14 @@ fn with_strong(n: u8) -> Fixture {
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
     let options =
         BucketOptions { mode: Some(Mode::Strong), n: Some(n), ..BucketOptions::default() };
-    catalogue.create(node_id(2), "strong", &options, &ring_for(3)).unwrap();
+    catalogue.create(member_id(2), "strong", &options, &ring_for(3)).unwrap();
     fixture
         .adopt_config(&fixture.config().with_buckets(catalogue.to_bytes().into(), String::new()));
     fixture
 }
 
 /// Returns a strong key of which the node is no owner, and whose owners in both rings meet a condition.
-fn strong_key(fixture: &Fixture, meets: impl Fn(&[NodeId]) -> bool) -> String {
+fn strong_key(fixture: &Fixture, meets: impl Fn(&[MemberId]) -> bool) -> String {
     let cluster = &fixture.node.shared.cluster;
     let bucket = cluster.catalogue.find("strong").unwrap();
     let is_match = |key: &String| {
@@ -115,7 +115,7 @@ fn strong_write_with_unknown_outcome_on_only_replica_is_retried_in_next_ring() {
         let mut fixture = with_strong(1);
         let change = ring_change_config(&fixture.config(), &[1, 2, 3, 4]);
         fixture.adopt_config(&change);
-        let key = strong_key(&fixture, |owners| owners[0] == node_id(5));
+        let key = strong_key(&fixture, |owners| owners[0] == member_id(5));
         let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
         let first = take_forwards(&mut fixture).remove(0);
         reject(&mut fixture, &first, ErrorCode::UnknownOutcome);
@@ -153,7 +153,7 @@ fn abandoned_strong_write_ends_once_no_owner_can_take_it() {
     let first = take_forwards(&mut fixture).remove(0);
     reject(&mut fixture, &first, ErrorCode::UnknownOutcome);
     let second = take_forwards(&mut fixture).remove(0);
-    for peer in (2..=5).map(node_id) {
+    for peer in (2..=5).map(member_id) {
         if peer != first.to && peer != second.to {
             fixture.stop_peer(peer);
         }
@@ -238,12 +238,12 @@ fn fallback_coordinates_when_all_replicas_are_down() {
     let mut fixture = Fixture::new(5);
     let cluster = &fixture.node.shared.cluster;
     let fallback =
-        |record_key: &RecordKey| cluster.fallbacks_in_owner_site(record_key, node_id(1))[0];
+        |record_key: &RecordKey| cluster.fallbacks_in_owner_site(record_key, member_id(1))[0];
     let key = fixture.find_key(|record_key, owners| {
-        !owners.contains(&node_id(1)) && fallback(record_key) != node_id(1)
+        !owners.contains(&member_id(1)) && fallback(record_key) != member_id(1)
     });
     let fallback = fallback(&record_key(cluster, &key));
-    for peer in (2..=5).map(node_id).filter(|peer| *peer != fallback) {
+    for peer in (2..=5).map(member_id).filter(|peer| *peer != fallback) {
         fixture.stop_peer(peer);
     }
     let strict = fixture.put(&key, |write| write.sloppy = Some(false));
@@ -343,7 +343,7 @@ fn forward_omits_issue_time_while_clocks_disagree() {
     for peer in 2..=4 {
         let wall_ms = now.wall_ms + 60_000 * peer as u64;
         let clock = &mut fixture.node.shared.clock;
-        clock.record_peer_clock(node_id(peer), wall_ms, now);
+        clock.record_peer_clock(member_id(peer), wall_ms, now);
     }
     fixture.put(&key, |_| ());
     assert_eq!(take_forwards(&mut fixture)[0].write.issued_ms, 0);
@@ -352,7 +352,7 @@ fn forward_omits_issue_time_while_clocks_disagree() {
 #[test]
 fn strong_read_without_agreement_is_proposed_instead_of_awaiting_avoided_owner() {
     let mut fixture = with_strong(3);
-    let avoided = node_id(5);
+    let avoided = member_id(5);
     let key = strong_key(&fixture, |owners| owners.contains(&avoided));
     fixture.node.shared.cluster.set_peer_draining(avoided, true);
     fixture.request(Request::Get(GetRequest {

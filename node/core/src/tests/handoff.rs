@@ -3,7 +3,7 @@
 #![expect(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of message")]
 
 use bytes::Bytes;
-use quorate_ring::{ClusterConfig, NodeId, Placement, Token};
+use quorate_ring::{ClusterConfig, MemberId, Placement, Token};
 use quorate_wire::{Limit, MaintenanceReply, MaintenanceRequest, Response};
 
 mod digests;
@@ -14,7 +14,7 @@ use quorate_model::{
     versions::fixtures::{dot_allocator, put},
 };
 use quorate_runtime::{
-    fixtures::{node_id, ring_change_config, stable_config},
+    fixtures::{member_id, ring_change_config, stable_config},
     message::{
         Message, RpcId, WriteAck,
         handoff::{Handoff, HandoffReceipt, HandoffRecord},
@@ -34,14 +34,14 @@ fn with_unowned_keys() -> (Fixture, ClusterConfig, Vec<String>) {
     let config = stable_config(&fixture.config(), &[1, 2, 3, 4]);
     let is_unowned = |key: &String| {
         let token = Token::new(fixture.record_key(key).token);
-        !config.ring.owners(token, Placement::new(3)).contains(&node_id(1))
+        !config.ring.owners(token, Placement::new(3)).contains(&member_id(1))
     };
     let keys = (0..10_000).map(|number| format!("key-{number}"));
     let keys = keys.filter(is_unowned).take(200).collect();
     (fixture, config, keys)
 }
 
-fn take_batches(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, Vec<HandoffRecord>))> {
+fn take_batches(fixture: &mut Fixture) -> Vec<(MemberId, (RpcId, Vec<HandoffRecord>))> {
     fixture.reject_digest_requests();
     fixture.take_sent_messages(|message| match message {
         Message::Handoff { id, request, .. } => Some((*id, request.records.clone())),
@@ -49,7 +49,7 @@ fn take_batches(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, Vec<HandoffRecord
     })
 }
 
-fn send_receipt(fixture: &mut Fixture, owner: NodeId, id: RpcId, verdicts: Vec<WriteAck>) {
+fn send_receipt(fixture: &mut Fixture, owner: MemberId, id: RpcId, verdicts: Vec<WriteAck>) {
     let written = put(None, &mut dot_allocator(9), 9, &[], Some("value"));
     let verdicts =
         verdicts.into_iter().map(|verdict| (verdict, written.version_vector().clone())).collect();
@@ -206,7 +206,7 @@ fn hints_reach_new_owners_despite_overload() {
         let body = HintMessage::Store {
             epoch: fixture.config().epoch,
             key: fixture.record_key(key),
-            owner: node_id(5),
+            owner: member_id(5),
             record: fixture.record_written_by_peer(key, "value"),
             gc_epoch: GcEpoch::ZERO,
         };

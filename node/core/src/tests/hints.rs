@@ -11,10 +11,10 @@ use quorate_model::{
         fixtures::{dot_allocator, put},
     },
 };
-use quorate_ring::{ClusterConfig, NodeId, Placement, Token};
+use quorate_ring::{ClusterConfig, MemberId, Placement, Token};
 use quorate_runtime::{
     effect::node_io::HostStatus,
-    fixtures::{encoded_record, node_id, stable_config},
+    fixtures::{encoded_record, member_id, stable_config},
     message::{
         Message, RpcId, WriteAck,
         anti_entropy::{AskRoots, MerkleRoots, TreeMessage},
@@ -27,7 +27,7 @@ use quorate_runtime::{
 use crate::node::fixture::Fixture;
 
 /// Returns a node that keeps a hint for `key`, and the replica that the hint is meant for.
-fn hint_holder(key: &str) -> (Fixture, NodeId) {
+fn hint_holder(key: &str) -> (Fixture, MemberId) {
     let mut fixture = Fixture::new(5);
     let record_key = fixture.record_key(key);
     let owner = fixture.node.shared.cluster.owners(&record_key)[0];
@@ -44,12 +44,12 @@ fn hint_holder(key: &str) -> (Fixture, NodeId) {
         Message::Replicated { verdict, .. } => Some(verdict.clone()),
         _ => None,
     });
-    assert_eq!(stored, [(node_id(2), WriteAck::Durable)]);
+    assert_eq!(stored, [(member_id(2), WriteAck::Durable)]);
     (fixture, owner)
 }
 
 /// Waits until the node sends the hint, responds with receipts for `vector`, and returns the recipients.
-fn deliver(fixture: &mut Fixture, vector: &VersionVector) -> Vec<NodeId> {
+fn deliver(fixture: &mut Fixture, vector: &VersionVector) -> Vec<MemberId> {
     let mut attempts = (0..1_000).map(|_| {
         fixture.advance_ms(10);
         fixture.take_handoffs()
@@ -112,7 +112,7 @@ fn node_rejects_hint_for_itself() {
         epoch: fixture.node.state_view().config().epoch,
         record: fixture.record_written_by_peer(&key, "kept"),
         key: record_key,
-        owner: node_id(1),
+        owner: member_id(1),
         gc_epoch: GcEpoch::ZERO,
     };
     fixture.receive(2, Message::Hint { id: RpcId(1), body });
@@ -213,14 +213,14 @@ fn hint_for_departed_node_goes_to_all_owners() {
     let mut fixture = Fixture::new(5);
     let without = |gone: usize| {
         let members: Vec<usize> = (1..=5).filter(|number| *number != gone).collect();
-        (node_id(gone), stable_config(&fixture.config(), &members))
+        (member_id(gone), stable_config(&fixture.config(), &members))
     };
     let configs: BTreeMap<_, _> = (2..=5).map(without).collect();
     let owners =
         |config: &ClusterConfig, token| config.ring.owners(Token::new(token), Placement::new(3));
     let key = fixture.find_key(|record_key, before| {
         let after = configs.get(&before[0]);
-        after.is_some_and(|after| !owners(after, record_key.token).contains(&node_id(1)))
+        after.is_some_and(|after| !owners(after, record_key.token).contains(&member_id(1)))
     });
     let departed;
     (fixture, departed) = hint_holder(&key);
@@ -228,9 +228,9 @@ fn hint_for_departed_node_goes_to_all_owners() {
     let expected = owners(after, fixture.record_key(&key).token);
     fixture.adopt_config(after);
     fixture.advance_ms(1_000);
-    let mut sent: BTreeMap<NodeId, RpcId> = fixture.take_handoffs().into_iter().collect();
+    let mut sent: BTreeMap<MemberId, RpcId> = fixture.take_handoffs().into_iter().collect();
     sent.remove(&departed);
-    let to: BTreeSet<NodeId> = sent.keys().copied().collect();
+    let to: BTreeSet<MemberId> = sent.keys().copied().collect();
     assert_eq!(to, expected.into_iter().collect());
     let (last, id) = sent.pop_last().expect("there are three");
     for (to, id) in sent {
@@ -265,7 +265,7 @@ fn handoff_receipt_is_sent_once_durable() {
     fixture.receive(2, Message::Handoff { id: RpcId(1), epoch, request });
     assert_eq!(receipts(&mut fixture), []);
     fixture.release_disk_completions();
-    assert_eq!(receipts(&mut fixture), [(node_id(2), (WriteAck::Durable, hint_vector()))]);
+    assert_eq!(receipts(&mut fixture), [(member_id(2), (WriteAck::Durable, hint_vector()))]);
 }
 
 #[test]
@@ -282,7 +282,7 @@ fn hint_lookup_returns_all_hints_of_key() {
         _ => None,
     });
     let hinted = fixture.record_written_by_peer(&key, "kept");
-    assert_eq!(responses, [(node_id(3), (true, vec![(owner, hinted)]))]);
+    assert_eq!(responses, [(member_id(3), (true, vec![(owner, hinted)]))]);
 }
 
 #[test]
@@ -297,7 +297,7 @@ fn low_disk_accepts_only_delete_hints() {
             epoch: fixture.config().epoch,
             record: encoded_record(&record_key, version),
             key: record_key,
-            owner: node_id(3),
+            owner: member_id(3),
             gc_epoch: GcEpoch::ZERO,
         };
         fixture.receive(2, Message::Hint { id: RpcId(1), body });

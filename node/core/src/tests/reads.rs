@@ -91,7 +91,7 @@ fn read_after_compaction(is_corrupt: bool) -> (Fixture, u64) {
     }));
     let respond = |fixture: &mut Fixture| {
         for (from, id) in take_fetches(fixture) {
-            let state = if is_corrupt && from == node_id(3) {
+            let state = if is_corrupt && from == member_id(3) {
                 ReplicaKeyState::Unreadable
             } else {
                 present(fixture, "cart", &stored)
@@ -207,7 +207,7 @@ fn replicate_or_fetch(fixture: &mut Fixture, record: Option<Bytes>) {
 }
 
 /// Returns a node that has found its record of `cart` corrupt, and the requests that its recovery has sent.
-fn start_recovery() -> (Fixture, Vec<(NodeId, RpcId)>) {
+fn start_recovery() -> (Fixture, Vec<(MemberId, RpcId)>) {
     let mut fixture = Fixture::new(3);
     fixture.store_raw_record("cart", Bytes::from_static(b"rotten"));
     replicate_or_fetch(&mut fixture, None);
@@ -304,7 +304,7 @@ fn read_with_stale_replica(fixture: &mut Fixture, pr: u8) -> u64 {
 #[test]
 fn read_accepts_long_overdue_acknowledgement_of_its_repair() {
     let mut fixture = Fixture::new(3);
-    fixture.stop_peer(node_id(3));
+    fixture.stop_peer(member_id(3));
     let get = read_with_stale_replica(&mut fixture, 2);
     let (from, id) = fixture.take_replicate_messages()[0];
     fixture.advance_ms(4_500);
@@ -330,7 +330,7 @@ fn replica_out_of_space_counts_as_fallback_only_as_last_resort() {
     assert!(fixture.reply_for(get).is_none(), "the third replica may have room");
 
     let mut fixture = Fixture::new(3);
-    fixture.stop_peer(node_id(3));
+    fixture.stop_peer(member_id(3));
     let get = read_with_full_replica(&mut fixture, 1);
     let got = fixture.expect_get_reply(get);
     assert_eq!((got.siblings.len(), got.responded, got.fallbacks), (1, 2, 1));
@@ -348,7 +348,7 @@ fn replica_with_overdue_repair_counts_as_fallback_only_while_another_is_unreacha
     assert_eq!(fixture.error_code(get), "unavailable");
 
     let mut fixture = Fixture::new(3);
-    fixture.stop_peer(node_id(3));
+    fixture.stop_peer(member_id(3));
     let get = read_with_stale_replica(&mut fixture, 1);
     fixture.advance_ms(900);
     assert!(fixture.reply_for(get).is_none(), "the repair may succeed");
@@ -364,7 +364,7 @@ fn replica_with_overdue_repair_counts_as_fallback_only_while_another_is_unreacha
 #[test]
 fn read_of_deleted_key_keeps_waiting_if_all_repairs_are_overdue() {
     let mut fixture = Fixture::new(3);
-    fixture.stop_peer(node_id(3));
+    fixture.stop_peer(member_id(3));
     let [ours, theirs] = [8, 9].map(|n| put(None, &mut dot_allocator(n), n.into(), &[], None));
     fixture.store_raw_record("cart", encoded_record(&fixture.record_key("cart"), ours));
     let get = fixture.get("cart", 2);
@@ -382,7 +382,7 @@ fn read_of_deleted_key_keeps_waiting_if_all_repairs_are_overdue() {
 #[test]
 fn read_before_write_stops_waiting_for_repair_before_it_is_too_old() {
     let mut fixture = Fixture::new(3);
-    fixture.stop_peer(node_id(3));
+    fixture.stop_peer(member_id(3));
     let key = &fixture.keys_coordinated_here().next().unwrap();
     fixture.store_raw_record(key, fixture.record_written_by_peer(key, "milk"));
     let write = fixture.put(key, |write| write.condition = Condition::IfAbsent);
@@ -395,7 +395,7 @@ fn read_before_write_stops_waiting_for_repair_before_it_is_too_old() {
 #[test]
 fn rebuilding_node_does_not_serve_r1_read_alone() {
     let mut fixture = Fixture::new(3);
-    fixture.adopt_config(&fixture.config().with_suspended_members(&[node_id(1)], String::new()));
+    fixture.adopt_config(&fixture.config().with_suspended_members(&[member_id(1)], String::new()));
     fixture.advance_ms(1_000);
     assert!(fixture.counts_toward_quorums(), "it takes new writes");
     let get = fixture.get("cart", 1);
@@ -432,7 +432,7 @@ fn slow_fallback_read_does_not_change_hedge_delay() {
     let mut fixture = Fixture::new(5);
     let key = fixture.find_owned_or_unowned_key(true);
     let cluster = &fixture.node.shared.cluster;
-    let fallback = cluster.fallbacks_in_owner_site(&record_key(cluster, &key), node_id(1))[0];
+    let fallback = cluster.fallbacks_in_owner_site(&record_key(cluster, &key), member_id(1))[0];
     stop_other_owners(&mut fixture, &key);
     let tail_latency = |fixture: &Fixture| {
         let shared = &fixture.node.shared;
@@ -492,7 +492,7 @@ fn full_replica_responds_under_reported_gc_epoch_unless_it_has_missed_a_purge() 
         let sent = fixture.take_sent_messages(|message| {
             if let Message::Fetched { reply, .. } = message { Some(reply.gc_epoch) } else { None }
         });
-        assert_eq!(sent, [(node_id(2), expected)]);
+        assert_eq!(sent, [(member_id(2), expected)]);
     }
 }
 

@@ -13,7 +13,7 @@ use quorate_model::{
 };
 use quorate_runtime::{
     effect::observability_event::Event,
-    fixtures::{encoded_record, node_id, ring_for},
+    fixtures::{encoded_record, member_id, ring_for},
     message::{
         BucketId, Message, ReplicaKeyState, RpcId, WriteAck,
         fetch_record::{Fetch, FetchReply},
@@ -136,7 +136,7 @@ fn replica_rejects_record_with_stale_gc_epoch() {
         Message::Gc { body: GcMessage::StaleGcEpoch { gc_epoch, .. }, .. } => Some(*gc_epoch),
         _ => None,
     });
-    assert_eq!(sent_epochs, [(node_id(2), GcEpoch::new(5))], "the sender reads its record again");
+    assert_eq!(sent_epochs, [(member_id(2), GcEpoch::new(5))], "the sender reads its record again");
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn late_replication_does_not_resurrect_dropped_bucket() {
     let key = fixture.find_owned_or_unowned_key(true);
     let catalogue = &mut fixture.node.shared.cluster.catalogue;
     let options = BucketOptions::default();
-    catalogue.create(node_id(1), "carts", &options, &ring_for(3)).unwrap();
+    catalogue.create(member_id(1), "carts", &options, &ring_for(3)).unwrap();
     let bucket = catalogue.find("carts").unwrap().id;
     catalogue.drop_bucket("carts").unwrap();
     let version = put(None, &mut dot_allocator(9), 9, &[], Some("value"));

@@ -21,9 +21,9 @@ fn slow_log_blames_late_replica() {
     let request = fixture.put("k", |write| write.w = Some(3));
     let id = fixture.take_replicate_messages()[0].1;
     fixture.advance_ms(1);
-    fixture.ack_durable(node_id(2), id);
+    fixture.ack_durable(member_id(2), id);
     fixture.advance_ms(199);
-    fixture.ack_durable(node_id(3), id);
+    fixture.ack_durable(member_id(3), id);
     fixture.expect_written(request);
     let report = slow_report(&mut fixture);
     let [found] = &report.requests[..] else {
@@ -41,7 +41,7 @@ fn slow_log_ignores_unneeded_unresponsive_replica() {
     let request = fixture.put("k", |write| write.w = Some(2));
     let id = fixture.take_replicate_messages()[0].1;
     fixture.advance_ms(200);
-    fixture.ack_durable(node_id(2), id);
+    fixture.ack_durable(member_id(2), id);
     fixture.expect_written(request);
     assert_eq!(slow_report(&mut fixture).requests[0].waited_for, ["n2"]);
 }
@@ -82,7 +82,7 @@ fn slow_log_ignores_reply_after_read_quorum() {
     }
     let (peer, id) = fixture.take_replicate_messages()[0];
     fixture.ack_durable(peer, id);
-    let other = if peer == node_id(2) { node_id(3) } else { node_id(2) };
+    let other = if peer == member_id(2) { member_id(3) } else { member_id(2) };
     let verdict = WriteAck::Failed(String::new());
     fixture.receive_from(other, Message::Replicated { id, verdict });
     fixture.advance_ms(3_000);

@@ -9,7 +9,7 @@ use quorate_wire::Limit;
 use super::*;
 
 /// Starts a write with W = 3, which one other replica acknowledges. Returns the node and that replica.
-fn put_with_two_of_three_acks() -> (Fixture, NodeId) {
+fn put_with_two_of_three_acks() -> (Fixture, MemberId) {
     let mut fixture = Fixture::new(3);
     fixture.put("cart", |write| write.w = Some(3));
     let (from, id) = fixture.take_replicate_messages()[0];
@@ -17,7 +17,7 @@ fn put_with_two_of_three_acks() -> (Fixture, NodeId) {
     (fixture, from)
 }
 
-fn is_sent_to(fixture: &mut Fixture, replica: NodeId) -> bool {
+fn is_sent_to(fixture: &mut Fixture, replica: MemberId) -> bool {
     fixture.take_replicate_messages().iter().any(|(to, _)| *to == replica)
 }
 
@@ -42,7 +42,7 @@ fn write_is_resent_only_after_gc_in_its_key_range() {
 
 /// Starts a write with W = 3 in a ring of four. Both other replicas are unresponsive, and the only
 /// fallback stores a hint. Returns the node, the fallback, and the owner that the hint is for.
-fn put_with_hint() -> (Fixture, NodeId, NodeId) {
+fn put_with_hint() -> (Fixture, MemberId, MemberId) {
     let mut fixture = Fixture::new(4);
     fixture.put(&fixture.find_owned_or_unowned_key(true), |write| {
         write.w = Some(3);
@@ -84,7 +84,7 @@ fn error_says_why_fallback_rejected_hint() {
     let Some(Response::Error(error)) = fixture.reply_for(write) else {
         panic!("only the coordinator has stored the write");
     };
-    let name = fixture.node.shared.cluster.node_name(fallback);
+    let name = fixture.node.shared.cluster.member_name(fallback);
     let reason = format!("{name}: hint_bytes");
     assert!(error.message.contains(&reason), "{}", error.message);
 }
@@ -99,7 +99,7 @@ fn fallback_that_counts_towards_w_gets_no_second_hint() {
 #[test]
 fn fallback_promoted_to_replica_is_sent_record() {
     let (mut fixture, fallback, owner) = put_with_hint();
-    let stays = |number: &usize| [node_id(1), fallback, owner].contains(&node_id(*number));
+    let stays = |number: &usize| [member_id(1), fallback, owner].contains(&member_id(*number));
     let members: Vec<usize> = (1..=4).filter(stays).collect();
     fixture.adopt_config(&stable_config(&fixture.config(), &members));
     assert!(is_sent_to(&mut fixture, fallback));
@@ -109,8 +109,8 @@ fn fallback_promoted_to_replica_is_sent_record() {
 fn key_for_coordinating_fallback(fixture: &mut Fixture) -> String {
     let cluster = &fixture.node.shared.cluster;
     let key = fixture.find_key(|record_key, owners| {
-        cluster.fallbacks_in_owner_site(record_key, node_id(1))[0] == node_id(1)
-            && !owners.contains(&node_id(2))
+        cluster.fallbacks_in_owner_site(record_key, member_id(1))[0] == member_id(1)
+            && !owners.contains(&member_id(2))
     });
     stop_other_owners(fixture, &key);
     key
@@ -139,7 +139,7 @@ fn coordinating_fallback_resends_its_second_hint_after_config_change() {
     fixture.adopt_config(&fixture.config().with_data_dir_ids(&[], String::new()));
     fixture.events.clear();
     fixture.advance_ms(3_000);
-    let me = node_id(1);
+    let me = member_id(1);
     let is_own_hint =
         |event: &Event| matches!(event, Event::FallbackUsed { fallback, .. } if *fallback == me);
     assert!(fixture.events.iter().any(is_own_hint), "the other fallbacks are silent");

@@ -13,7 +13,7 @@ use quorate_model::{
         scan::{ScanBounds, StoreRange},
     },
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::Cx,
     effect::{internal_message::LocalWorkResult, outbox::ScanPurpose},
@@ -138,7 +138,7 @@ impl LocalAbsenceScan {
 pub(crate) fn serve_peer_request(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
-    coordinator: NodeId,
+    coordinator: MemberId,
     id: RpcId,
     request: FindAbsentKeys,
 ) {
@@ -157,7 +157,7 @@ pub(crate) fn serve_peer_request(
 
 #[derive(Debug)]
 struct PeerAbsenceCheckOp {
-    coordinator: NodeId,
+    coordinator: MemberId,
     id: RpcId,
     lookup: LocalAbsenceScan,
     deadline: Instant,

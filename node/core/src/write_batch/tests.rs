@@ -7,7 +7,7 @@ use quorate_model::{
     versions::VersionVector,
 };
 use quorate_runtime::{
-    fixtures::{node_id, ring_change_config},
+    fixtures::{member_id, ring_change_config},
     message::{Message, RpcId, handoff::HandoffReceipt},
 };
 use quorate_wire::{
@@ -49,7 +49,8 @@ fn respond_to_lookups(fixture: &mut Fixture, present_key: &str) {
     });
     assert_eq!(lookups.len(), 2);
     for (peer, (id, keys)) in lookups {
-        let absent = keys.iter().map(|key| peer != node_id(3) || key.key != present_key).collect();
+        let absent =
+            keys.iter().map(|key| peer != member_id(3) || key.key != present_key).collect();
         fixture.receive_from(peer, Message::FoundAbsent { id, absent });
     }
 }
@@ -63,7 +64,7 @@ fn respond_to_copies(fixture: &mut Fixture, rejected: &str) {
     assert_eq!(copies.len(), 2);
     for (peer, (id, records)) in copies {
         let verdicts = records.iter().map(|sent| {
-            let fails = peer == node_id(3) && sent.key.key == rejected;
+            let fails = peer == member_id(3) && sent.key.key == rejected;
             (
                 if fails { WriteAck::Failed(String::new()) } else { WriteAck::Durable },
                 VersionVector::new(),
@@ -192,7 +193,7 @@ fn batch_ends_with_unknown_outcome_once_its_replicas_are_unreachable() {
     let mut fixture = cluster();
     let request = fixture.request(Request::WriteBatch(batch(1)));
     respond_to_lookups(&mut fixture, "");
-    let peers = [2, 3].map(node_id);
+    let peers = [2, 3].map(member_id);
     for peer in peers {
         fixture.stop_peer_unreported(peer);
     }

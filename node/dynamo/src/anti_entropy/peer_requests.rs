@@ -1,7 +1,7 @@
 //! Admits and tracks requests from a peer that has initiated a comparison. `responses` computes the
 //! responses.
 
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::Cx,
     effect::observability_event::Event,
@@ -25,7 +25,7 @@ impl AntiEntropy {
     pub(super) fn start_response(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         id: RpcId,
         request: TreeMessage,
     ) {
@@ -108,7 +108,7 @@ impl AntiEntropy {
     pub(super) fn on_hash_request(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         id: RpcId,
         request: &TreeMessage,
     ) {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_gossip::Instant;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::Cx,
     message::{RpcId, anti_entropy::TreeMessage},
@@ -27,7 +27,7 @@ pub(super) struct SessionStats {
 /// A request that is waiting for its response.
 #[derive(Debug)]
 pub(super) struct PendingRequest {
-    peer: NodeId,
+    peer: MemberId,
     pub(super) rpc: RpcId,
     pub(super) message: TreeMessage,
     pub(super) sent_at: Instant,
@@ -38,7 +38,7 @@ pub(super) struct PendingRequest {
 impl PendingRequest {
     pub(super) fn start(
         cx: &mut Cx<'_>,
-        peer: NodeId,
+        peer: MemberId,
         message: TreeMessage,
         stats: &mut SessionStats,
     ) -> Self {
@@ -73,7 +73,7 @@ impl PendingRequest {
 }
 
 /// Returns how long the first try of a request waits for its response.
-pub(super) fn first_attempt_timeout(cx: &Cx<'_>, peer: NodeId) -> Duration {
+pub(super) fn first_attempt_timeout(cx: &Cx<'_>, peer: MemberId) -> Duration {
     // The timeout is generous, because the peer fsyncs pushed records before responding, and may have other
     // batches queued. It is capped, because a lost request stalls this pair's repair until the timeout.
     (cx.rpc_timeout(peer) * 8).clamp(Duration::from_millis(500), Duration::from_secs(4))

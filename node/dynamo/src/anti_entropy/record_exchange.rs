@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_model::{gc_epoch::GcEpoch, storage::RecordKey};
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::Cx,
     message::{
@@ -52,7 +52,7 @@ impl MeanRecordSize {
 /// The records that one comparison has yet to pull or push.
 #[derive(Debug)]
 pub(super) struct RecordExchange {
-    peer: NodeId,
+    peer: MemberId,
     /// The id of the session, to which the replica returns the results of the jobs.
     task: u64,
     limits: BatchLimits,
@@ -72,7 +72,7 @@ pub(super) struct RecordExchange {
 }
 
 impl RecordExchange {
-    pub(super) fn new(peer: NodeId, task: u64, limits: BatchLimits) -> Self {
+    pub(super) fn new(peer: MemberId, task: u64, limits: BatchLimits) -> Self {
         Self {
             peer,
             task,

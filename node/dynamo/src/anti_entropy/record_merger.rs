@@ -8,7 +8,7 @@ use quorate_model::{
     gc_epoch::GcEpoch,
     storage::{RecordKey, format},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::Cx,
     effect::observability_event::Event,
@@ -33,7 +33,7 @@ impl RecordMerger {
     }
 
     /// Submits the next batch of merges for `task`, once the previous batch has finished.
-    pub(super) fn submit_next_batch(&mut self, cx: &mut Cx<'_>, from: NodeId, task: u64) {
+    pub(super) fn submit_next_batch(&mut self, cx: &mut Cx<'_>, from: MemberId, task: u64) {
         if self.in_flight > 0 {
             return;
         }

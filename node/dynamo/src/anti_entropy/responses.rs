@@ -8,7 +8,7 @@ use quorate_model::{
     gc_epoch::GcEpoch,
     storage::{IoId, RecordKey, ScanResult},
 };
-use quorate_ring::{NodeId, Placement};
+use quorate_ring::{MemberId, Placement};
 use quorate_runtime::{
     context::Cx,
     effect::outbox::ScanPurpose,
@@ -29,7 +29,7 @@ use crate::anti_entropy::merkle::leaf_scan::{LeafScan, LeafScanMode};
 /// A response to a peer's request, pending until the local store or replica has done its work.
 #[derive(Debug)]
 pub(super) struct PendingResponse {
-    pub(super) from: NodeId,
+    pub(super) from: MemberId,
     pub(super) rpc: RpcId,
     work: PendingResponseState,
 }
@@ -53,7 +53,7 @@ enum PendingResponseState {
 /// Returns the subtrees whose local hashes differ from the peer's.
 pub(super) fn differing_subtrees(
     trees: &TreesAndSharedRanges<'_>,
-    from: NodeId,
+    from: MemberId,
     placement: Placement,
     branches: &[SubtreeHash],
 ) -> TreeMessage {
@@ -74,7 +74,7 @@ pub(super) fn differing_subtrees(
     TreeMessage::Hashes { readiness: TreeReadiness::Ready, differing: differing.collect() }
 }
 
-pub(super) fn send(cx: &mut Cx<'_>, to: NodeId, id: RpcId, body: TreeMessage) {
+pub(super) fn send(cx: &mut Cx<'_>, to: MemberId, id: RpcId, body: TreeMessage) {
     cx.out.send(to, TrafficClass::Bulk, Message::Tree { id, body });
 }
 
@@ -83,7 +83,7 @@ impl PendingResponse {
     pub(super) fn start_leaf_scan(
         cx: &mut Cx<'_>,
         trees: &TreesAndSharedRanges<'_>,
-        (from, rpc): (NodeId, RpcId),
+        (from, rpc): (MemberId, RpcId),
         placement: Placement,
         leaves: Vec<u32>,
         range: KeyRange,
@@ -116,7 +116,7 @@ impl PendingResponse {
     /// Starts the response to a peer's request for these records.
     pub(super) fn start_pull_response(
         cx: &Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         rpc: RpcId,
         mut record_keys: Vec<RecordKey>,
     ) -> Self {
@@ -131,7 +131,11 @@ impl PendingResponse {
     }
 
     /// Starts the response to a peer that has pushed these records.
-    pub(super) fn start_push_response(from: NodeId, rpc: RpcId, records: Vec<SentRecord>) -> Self {
+    pub(super) fn start_push_response(
+        from: MemberId,
+        rpc: RpcId,
+        records: Vec<SentRecord>,
+    ) -> Self {
         let mut merger = RecordMerger::default();
         merger.waiting = records.into();
         let work = PendingResponseState::Push(merger);

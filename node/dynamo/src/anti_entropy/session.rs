@@ -28,7 +28,7 @@ use quorate_model::{
         merkle_trie::{MerkleDepth, MerkleTrie, TokenPrefix},
     },
 };
-use quorate_ring::{NodeId, Placement};
+use quorate_ring::{MemberId, Placement};
 use quorate_runtime::{
     background_throttle::{BackgroundJob, TIME_SHARE_FULL_PERMILLE, TransferBatchStats},
     context::Cx,
@@ -68,7 +68,7 @@ const BATCH_GROWTH_FACTOR: u8 = 4;
 /// One comparison of this node's Merkle tree with a peer's.
 #[derive(Debug)]
 pub(super) struct Session {
-    pub(super) peer: NodeId,
+    pub(super) peer: MemberId,
     pub(super) placement: Placement,
     /// The tree depth when the session began, which determines the leaf numbers.
     pub(super) depth: MerkleDepth,
@@ -265,7 +265,7 @@ impl Session {
     pub(super) fn new(
         cx: &Cx<'_>,
         id: u64,
-        pair: (NodeId, Placement),
+        pair: (MemberId, Placement),
         repair_seq: u64,
         large_leaves: LargeLeaves,
     ) -> Self {
@@ -441,7 +441,7 @@ impl Session {
     }
 
     /// Returns true if the session waits for the response with this sender and id.
-    pub(super) fn expects_response(&self, from: NodeId, id: RpcId) -> bool {
+    pub(super) fn expects_response(&self, from: MemberId, id: RpcId) -> bool {
         let is_pending = self.request.as_ref().is_some_and(|request| request.rpc == id);
         self.peer == from && (is_pending || self.exchange.expects_response(id))
     }

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 
 use litemap::LiteMap;
 use quorate_model::storage::merkle_trie::{LeafRange, MerkleDepth};
-use quorate_ring::{NodeId, Partition, Placement, Ring, RingEpoch};
+use quorate_ring::{MemberId, Partition, Placement, Ring, RingEpoch};
 use quorate_runtime::{cluster::Cluster, message::anti_entropy::BatchLimits};
 
 /// Identifies one anti-entropy relationship: a peer, and the replica count (placement) of the compared
 /// buckets.
-pub(super) type PeerPlacement = (NodeId, Placement);
+pub(super) type PeerPlacement = (MemberId, Placement);
 
 /// For each peer and each replica count (placement), the token ranges that this node and the peer both own.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ impl SharedRanges {
         &mut self,
         ring: &Ring,
         depth: MerkleDepth,
-        me: NodeId,
+        me: MemberId,
         placements: Vec<Placement>,
     ) -> bool {
         let inputs = Some((ring.epoch(), depth, placements));
@@ -56,7 +56,7 @@ impl SharedRanges {
 }
 
 /// Returns the batch sizes for comparisons with a peer. Both nodes compute the same sizes.
-pub(super) fn batch_limits(cluster: &Cluster, peer: NodeId) -> BatchLimits {
+pub(super) fn batch_limits(cluster: &Cluster, peer: MemberId) -> BatchLimits {
     if cluster.is_in_remote_site(peer) {
         BatchLimits::CROSS_SITE_LIMITS
     } else {
@@ -70,7 +70,7 @@ fn are_sync_partners(
     ring: &Ring,
     partition: Partition,
     placement: Placement,
-    nodes: [NodeId; 2],
+    nodes: [MemberId; 2],
 ) -> bool {
     let position = |node| {
         let mut sites = ring.partition_owners_by_site(partition, placement);
@@ -88,11 +88,11 @@ fn leaf_ranges_by_sync_peer(
     ring: &Ring,
     depth: MerkleDepth,
     placement: Placement,
-    me: NodeId,
-) -> LiteMap<NodeId, Vec<LeafRange>> {
+    me: MemberId,
+) -> LiteMap<MemberId, Vec<LeafRange>> {
     let count = ring.partitions().count();
     let width = u32::from(depth.bits()) - count.trailing_zeros();
-    let mut all: LiteMap<NodeId, Vec<LeafRange>> = LiteMap::new();
+    let mut all: LiteMap<MemberId, Vec<LeafRange>> = LiteMap::new();
     for partition in (0..count).map(Partition) {
         let owners = ring.partition_owners(partition, placement);
         if !owners.contains(&me) {
@@ -125,7 +125,7 @@ mod tests {
         let members = names.map(|name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap());
         let partitions = PartitionCount::new(64).unwrap();
         let ring = Ring::initial(members.to_vec(), partitions, 1, 5).unwrap();
-        let ids = names.map(NodeId::from_name);
+        let ids = names.map(MemberId::from_name);
         for n in 1..=5_u8 {
             let mut leaves = 0_u64;
             for (at, a) in ids.iter().enumerate() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_model::format_gate::HINT_LAG_REPORT;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     cluster::Cluster,
     context::Cx,
@@ -22,7 +22,7 @@ impl AntiEntropy {
     pub(super) fn on_merkle_roots_request(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         id: RpcId,
         compare: bool,
     ) {
@@ -53,7 +53,7 @@ impl AntiEntropy {
     }
 
     /// The state of synchronisation with each peer.
-    pub fn peer_sync_reports(&self, me: NodeId, now: Instant) -> Vec<PeerSyncReport> {
+    pub fn peer_sync_reports(&self, me: MemberId, now: Instant) -> Vec<PeerSyncReport> {
         let report = |((peer, placement), pair): (&PeerPlacement, &PeerSyncState)| {
             let shared = self.shared_ranges.shared_leaves((*peer, *placement));
             let trie = self.forest.trie(*placement);

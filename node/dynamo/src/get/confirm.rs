@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use quorate_model::quorum::Nodes;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{context::Cx, message::RecordHash, replica::StoredRecord};
 use quorate_wire::ErrorBody;
 
@@ -21,7 +21,7 @@ use super::{
 
 impl ReadCoordinator {
     /// Chooses the hash for a round of requests to `nodes`.
-    pub(super) fn expect_local_record(&mut self, cx: &Cx<'_>, nodes: &[NodeId]) {
+    pub(super) fn expect_local_record(&mut self, cx: &Cx<'_>, nodes: &[MemberId]) {
         let me = cx.cluster.me;
         let is_useful = nodes.len() > 1 && nodes.contains(&me) && !self.is_corruption_recovery();
         let hash = is_useful.then(|| cx.replica.expected_record_hash(&self.record_key)).flatten();
@@ -39,7 +39,7 @@ impl ReadCoordinator {
     pub(super) fn on_confirmed(
         &mut self,
         cx: &mut Cx<'_>,
-        node: NodeId,
+        node: MemberId,
         counts: bool,
     ) -> Option<FetchResult> {
         if let Some(stored) = self.confirmed_record(cx) {
@@ -73,7 +73,7 @@ impl ReadCoordinator {
         self.resolve_confirmations(cx)
     }
 
-    pub(super) fn nodes_with_waiting_confirmation(&self) -> impl Iterator<Item = NodeId> {
+    pub(super) fn nodes_with_waiting_confirmation(&self) -> impl Iterator<Item = MemberId> {
         let responses = self.calls.responses();
         let waiting =
             responses.filter(|(_, result)| matches!(result, FetchResult::Confirmed { .. }));

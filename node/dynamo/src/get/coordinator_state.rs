@@ -9,7 +9,7 @@ use quorate_model::{
     storage::RecordKey,
     versions::{VersionSet, VersionVector},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     cluster::key_owners::QuorumSiteScope,
     context::{Cx, Origin},
@@ -101,7 +101,7 @@ pub(super) struct ReadCoordinator {
     pub(super) repair_quorum: Quorum,
     /// The nodes that count as fallbacks in a sloppy quorum: actual fallbacks whose hints were requested, and
     /// replicas that are not registered yet or whose disks are too full or too slow for a repair.
-    pub(super) counted_as_fallbacks: Vec<NodeId>,
+    pub(super) counted_as_fallbacks: Vec<MemberId>,
     pub(super) calls: ScatterGather<ReadCall, FetchResult>,
     pub(super) timers: ReadTimers,
     /// The record that replicas may confirm instead of sending it.
@@ -164,7 +164,7 @@ impl ReadCoordinator {
         matches!(self.requester, ReadRequester::Recovery)
     }
 
-    pub(super) fn nodes_that_reported_change(&self) -> &[NodeId] {
+    pub(super) fn nodes_that_reported_change(&self) -> &[MemberId] {
         match &self.requester {
             ReadRequester::Client { notifiers, .. } => notifiers,
             ReadRequester::ParentOp { .. } | ReadRequester::Recovery => &[],
@@ -189,21 +189,21 @@ impl ReadCoordinator {
         if needs_both_rings { joint } else { joint.for_read_ring_only() }
     }
 
-    pub(super) fn has_responded(&self, node: NodeId) -> bool {
+    pub(super) fn has_responded(&self, node: MemberId) -> bool {
         matches!(self.calls.response(node), Some(FetchResult::Copy { .. }))
     }
 
-    pub(super) fn has_node_failed(&self, node: NodeId) -> bool {
+    pub(super) fn has_node_failed(&self, node: MemberId) -> bool {
         matches!(self.calls.response(node), Some(FetchResult::Failed))
     }
 
     /// True if `node` has sent a response that counts towards the quorum.
-    pub(super) fn counts_for_quorum(&self, node: NodeId) -> bool {
+    pub(super) fn counts_for_quorum(&self, node: MemberId) -> bool {
         matches!(self.calls.response(node), Some(FetchResult::Copy { counts: true, .. }))
     }
 
     /// True if `node` has responded, and counts towards the quorum as an owner rather than a fallback.
-    pub(super) fn counts_as_replica(&self, node: NodeId) -> bool {
+    pub(super) fn counts_as_replica(&self, node: MemberId) -> bool {
         self.counts_for_quorum(node) && !self.counted_as_fallbacks.contains(&node)
     }
 
@@ -223,7 +223,7 @@ impl ReadCoordinator {
     }
 
     /// Returns the copies that the nodes have sent.
-    pub(super) fn fetched_copies(&self) -> impl Iterator<Item = (NodeId, &FetchedCopy)> {
+    pub(super) fn fetched_copies(&self) -> impl Iterator<Item = (MemberId, &FetchedCopy)> {
         let responses = self.calls.responses();
         responses.filter_map(|(node, response)| Some((node, response.fetched_copy()?)))
     }

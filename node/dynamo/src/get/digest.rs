@@ -17,7 +17,7 @@ use quorate_model::{
     storage::format::Record,
     versions::{VersionSet, VersionVector},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{context::Cx, replica::StoredRecord};
 
 use super::{coordinator_state::ReadCoordinator, replica_call::FetchedCopy};
@@ -100,8 +100,8 @@ impl ReadCoordinator {
 
 /// Chooses which of the nodes that sent digests (`missing`) to ask for full records. Skips a node if a
 /// chosen node's version vector covers its version vector.
-fn choose_full_record_sources(missing: &[(NodeId, &VersionVector)]) -> Vec<NodeId> {
-    let mut chosen: Vec<(NodeId, &VersionVector)> = Vec::new();
+fn choose_full_record_sources(missing: &[(MemberId, &VersionVector)]) -> Vec<MemberId> {
+    let mut chosen: Vec<(MemberId, &VersionVector)> = Vec::new();
     for (node, vector) in missing {
         if !chosen.iter().any(|(_, other)| other.dominates(vector)) {
             chosen.retain(|(_, other)| !vector.dominates(other));

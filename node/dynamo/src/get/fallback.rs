@@ -9,7 +9,7 @@
 //! `unavailable` instead of reporting "not found".
 
 use quorate_model::{quorum::Quorum, versions::VersionSet};
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::context::Cx;
 use quorate_wire::{ErrorBody, ErrorCode};
 
@@ -23,7 +23,7 @@ pub(super) fn has_live_value(cx: &Cx<'_>, merged: &VersionSet) -> bool {
 
 impl ReadCoordinator {
     /// True if a node is unreachable, has timed out, or sent a response that does not count for the quorum.
-    pub(super) fn is_node_unavailable(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+    pub(super) fn is_node_unavailable(&self, cx: &Cx<'_>, node: MemberId) -> bool {
         match self.calls.response(node) {
             Some(FetchResult::Copy { counts, .. } | FetchResult::Confirmed { counts }) => !counts,
             Some(FetchResult::Failed) => false,
@@ -59,7 +59,7 @@ impl ReadCoordinator {
     /// If this node reaches no majority, counts a replica's untrusted response as a fallback's, and returns
     /// true. Otherwise reads would fail on the minority side of a network partition after a restart, because
     /// the replica cannot register its data directory until the partition heals.
-    pub(super) fn count_untrusted_copy_in_minority(&mut self, cx: &Cx<'_>, node: NodeId) -> bool {
+    pub(super) fn count_untrusted_copy_in_minority(&mut self, cx: &Cx<'_>, node: MemberId) -> bool {
         let is_taken = self.rules.sloppy
             && !self.counted_as_fallbacks.contains(&node)
             && !cx.cluster.can_reach_majority();
@@ -97,12 +97,12 @@ impl ReadCoordinator {
     }
 
     /// Returns the reachable fallbacks in the sites that this read covers.
-    pub(super) fn reachable_fallbacks(&self, cx: &Cx<'_>) -> Vec<NodeId> {
+    pub(super) fn reachable_fallbacks(&self, cx: &Cx<'_>) -> Vec<MemberId> {
         cx.cluster.reachable_fallbacks(&self.record_key, self.quorum.owners())
     }
 
     /// Returns the next fallback to contact, if another fallback response could count.
-    pub(super) fn next_fallback(&self, cx: &Cx<'_>) -> Option<NodeId> {
+    pub(super) fn next_fallback(&self, cx: &Cx<'_>) -> Option<MemberId> {
         let needed = match self.usable_fallback_count(cx) {
             0 => 0,
             // A write uses up to one fallback for each owner, and any of these fallbacks may hold a value.
@@ -123,7 +123,7 @@ impl ReadCoordinator {
              key exists. Try again later, or try another node. A blind write, without a context, \
              is still possible",
             self.record_key,
-            cx.cluster.node_name(cx.cluster.me),
+            cx.cluster.member_name(cx.cluster.me),
             cx.cluster.node_names(self.quorum.owners().iter().copied()).join(", "),
         );
         ErrorBody::new(ErrorCode::Unavailable, message)

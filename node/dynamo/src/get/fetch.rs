@@ -1,7 +1,7 @@
 //! Chooses the nodes that a read asks for their copies, and sends the requests.
 
 use quorate_model::quorum::SloppyFallbacks;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{context::Cx, message::fetch_record::Fetch, replica::Job};
 
 use super::{
@@ -67,7 +67,7 @@ impl ReadCoordinator {
     }
 
     /// Asks a node for its record. Large values are left out unless `full` is set.
-    pub(super) fn fetch_from(&mut self, cx: &mut Cx<'_>, node: NodeId, full: bool) {
+    pub(super) fn fetch_from(&mut self, cx: &mut Cx<'_>, node: MemberId, full: bool) {
         let sent = cx.now.mono;
         let hedge_at = self.hedge_deadline(cx, node);
         self.timers.on_request_sent(node, hedge_at, sent + cx.rpc_timeout(node));
@@ -97,7 +97,7 @@ impl ReadCoordinator {
 
     /// Returns the fastest replica that has not been asked yet. None if the read recovers a corrupt
     /// record, because such a read asks all replicas from the start.
-    pub(super) fn fastest_uncalled_replica(&self, cx: &Cx<'_>) -> Option<NodeId> {
+    pub(super) fn fastest_uncalled_replica(&self, cx: &Cx<'_>) -> Option<MemberId> {
         cx.reachable_by_latency(self.quorum.owners())
             .into_iter()
             .find(|node| !self.calls.was_called(*node))

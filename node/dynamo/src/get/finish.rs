@@ -4,7 +4,7 @@ use quorate_model::{
     storage::{RecordKey, change_log::state_digest, lost_range::CORRUPTION_ADVICE},
     versions::VersionSet,
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     cluster::hybrid_clock::cluster_time_unknown_error,
     context::Cx,
@@ -90,7 +90,7 @@ impl ReadCoordinator {
         if self.fallback_response_count() > 0 && self.needs_value_from_fallback() {
             return self.no_value_on_fallbacks_error(cx);
         }
-        let failed = |node: &NodeId| self.calls.was_called(*node) || !cx.cluster.can_reach(*node);
+        let failed = |node: &MemberId| self.calls.was_called(*node) || !cx.cluster.can_reach(*node);
         let others = self.quorum.missing_voters(|node| self.counts_for_quorum(node)).filter(failed);
         let (cause, advice) = if self.saw_corruption {
             (None, CORRUPTION_ADVICE)
@@ -146,6 +146,10 @@ fn to_get_response_at_time(
 }
 
 /// Returns the digest by which a feed deduplicates this state. `None` if it has none, or for other reads.
-pub fn feed_dedup_digest(notifiers: &[NodeId], key: &RecordKey, state: &VersionSet) -> Option<u64> {
+pub fn feed_dedup_digest(
+    notifiers: &[MemberId],
+    key: &RecordKey,
+    state: &VersionSet,
+) -> Option<u64> {
     notifiers.first().map(|_| state_digest(key, Some(state))).filter(|digest| *digest != 0)
 }

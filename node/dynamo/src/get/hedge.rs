@@ -10,7 +10,7 @@
 //! contacts other replicas even if the budget is exhausted.
 
 use quorate_gossip::Instant;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::context::Cx;
 
 use super::coordinator_state::ReadCoordinator;
@@ -18,7 +18,7 @@ use super::coordinator_state::ReadCoordinator;
 impl ReadCoordinator {
     /// Returns when to send a hedged request if `node` has not responded. The local replica gets a fixed
     /// delay: it mostly responds from memory, so a delay based on its latency would cause needless hedges.
-    pub(super) fn hedge_deadline(&self, cx: &Cx<'_>, node: NodeId) -> Option<Instant> {
+    pub(super) fn hedge_deadline(&self, cx: &Cx<'_>, node: MemberId) -> Option<Instant> {
         if self.is_corruption_recovery() || !self.quorum.owners().contains(&node) {
             return None;
         }
@@ -31,7 +31,7 @@ impl ReadCoordinator {
     }
 
     /// Returns each pending node whose request has not been hedged yet, with the time its hedge is due.
-    pub(super) fn hedge_deadlines(&self) -> impl Iterator<Item = (NodeId, Instant)> {
+    pub(super) fn hedge_deadlines(&self) -> impl Iterator<Item = (MemberId, Instant)> {
         let requests = self.calls.pending_requests();
         let hedges = requests.filter_map(|(node, request)| Some((node, request.call.hedge_at?)));
         hedges.filter(|(_, at)| !self.timers.is_hedge_handled(*at))
@@ -56,7 +56,7 @@ impl ReadCoordinator {
     }
 
     /// Records the latency of a response. It counts as fast if it arrived before its hedge was due.
-    pub(super) fn record_latency(&self, cx: &mut Cx<'_>, node: NodeId) {
+    pub(super) fn record_latency(&self, cx: &mut Cx<'_>, node: MemberId) {
         if let Some(request) = self.calls.pending_request(node) {
             let elapsed = cx.now.mono.since(request.sent_at);
             cx.latencies.record_reply(node, request.sent_at, cx.now.mono);

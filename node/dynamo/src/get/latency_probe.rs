@@ -4,7 +4,7 @@ use quorate_model::{
     quorum::{Nodes, Quorum},
     storage::RecordKey,
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::Cx,
     message::{TrafficClass, fetch_record::Fetch, rpc::RpcRequest as _},
@@ -13,7 +13,7 @@ use quorate_runtime::{
 /// Sends a read to a replica that has had no recent requests, only to measure its latency.
 pub fn probe_slow_replica(cx: &mut Cx<'_>, record_key: &RecordKey, quorum: &Quorum) {
     let now = cx.now.mono;
-    let is_up = |node: &NodeId| *node != cx.cluster.me && cx.cluster.can_reach(*node);
+    let is_up = |node: &MemberId| *node != cx.cluster.me && cx.cluster.can_reach(*node);
     let up: Nodes = quorum.voters().filter(is_up).collect();
     let Some(node) = cx.latencies.first_peer_due_for_probe(&up, now) else {
         return;

@@ -20,7 +20,7 @@ use quorate_model::{
     storage::format::{self, Record},
     versions::{VersionSet, VersionVector},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::Cx,
     effect::{
@@ -41,9 +41,9 @@ use super::{
 #[derive(Debug, Default)]
 pub(super) struct RepairPlan {
     /// The replicas that already have the merged record.
-    up_to_date: BTreeSet<NodeId>,
+    up_to_date: BTreeSet<MemberId>,
     /// The replicas that need the merged record.
-    stale: Vec<NodeId>,
+    stale: Vec<MemberId>,
     /// The corruption of the local record that the merged record replaces.
     corruption: Option<CorruptionId>,
     /// True if a later majority read could miss the result, unless this read waits for its repairs.
@@ -96,7 +96,7 @@ impl RepairPlan {
 /// Compares each replica's response with `merged`, the merge of all responses. A response of `None` means
 /// that the replica has no record.
 fn compare_responses<'a>(
-    responses: impl IntoIterator<Item = (NodeId, Option<&'a VersionSet>)>,
+    responses: impl IntoIterator<Item = (MemberId, Option<&'a VersionSet>)>,
     merged: &VersionSet,
 ) -> RepairPlan {
     let mut plan = RepairPlan::default();
@@ -131,7 +131,7 @@ struct Repair<'a> {
 }
 
 impl Repair<'_> {
-    fn send(&self, cx: &mut Cx<'_>, read: &mut ReadCoordinator, nodes: &[NodeId]) {
+    fn send(&self, cx: &mut Cx<'_>, read: &mut ReadCoordinator, nodes: &[MemberId]) {
         let bytes =
             format::encode(&read.record_key, &Record::from_version_set(self.merged.clone()));
         for &node in nodes {
@@ -143,7 +143,7 @@ impl Repair<'_> {
         }
     }
 
-    fn send_to_peer(&self, cx: &mut Cx<'_>, read: &ReadCoordinator, node: NodeId, bytes: &Bytes) {
+    fn send_to_peer(&self, cx: &mut Cx<'_>, read: &ReadCoordinator, node: MemberId, bytes: &Bytes) {
         let record = MergedRecordForRepair {
             record_key: &read.record_key,
             merged: self.merged,
@@ -182,9 +182,9 @@ impl Repair<'_> {
 pub(super) struct RepairPhase {
     merged: VersionSet,
     /// The replicas that are known to have `merged`.
-    up_to_date: BTreeSet<NodeId>,
+    up_to_date: BTreeSet<MemberId>,
     /// Replicas that rejected the repair, and why.
-    rejections: LiteMap<NodeId, RepairFailure>,
+    rejections: LiteMap<MemberId, RepairFailure>,
 }
 
 impl RepairPhase {
@@ -197,7 +197,7 @@ impl RepairPhase {
     ) -> Self {
         let RepairPlan { up_to_date, stale, .. } = &plan;
         // A replica is often stale because its disk is slow. Another one may already have the record.
-        let wait_for = |node: &NodeId| {
+        let wait_for = |node: &MemberId| {
             if cx.should_avoid_node(*node) && read.fastest_uncalled_replica(cx).is_some() {
                 cx.limits.replica_timeout_min
             } else {
@@ -226,7 +226,7 @@ impl RepairPhase {
         &mut self,
         cx: &mut Cx<'_>,
         read: &mut ReadCoordinator,
-        node: NodeId,
+        node: MemberId,
     ) -> StepOutcome {
         self.up_to_date.insert(node);
         if read.repair_quorum.is_met(|node| self.up_to_date.contains(&node)) {
@@ -240,7 +240,7 @@ impl RepairPhase {
         &mut self,
         cx: &mut Cx<'_>,
         read: &mut ReadCoordinator,
-        node: NodeId,
+        node: MemberId,
         why: RepairFailure,
     ) -> StepOutcome {
         self.rejections.insert(node, why);
@@ -254,7 +254,7 @@ impl RepairPhase {
         &mut self,
         cx: &mut Cx<'_>,
         read: &mut ReadCoordinator,
-        node: NodeId,
+        node: MemberId,
     ) -> StepOutcome {
         let Some(copy) = read.calls.response(node).and_then(FetchResult::fetched_copy) else {
             read.fetch_from_next_replica(cx);
@@ -288,8 +288,10 @@ impl RepairPhase {
     /// rejected a repair may now have capacity.
     fn resend_repairs(&self, cx: &mut Cx<'_>, read: &mut ReadCoordinator) {
         read.resend_to_unresponsive(cx);
-        let lacks = |node: &&NodeId| read.has_responded(**node) && !self.up_to_date.contains(node);
-        let mut lacking: Vec<NodeId> = read.quorum.owners().iter().filter(lacks).copied().collect();
+        let lacks =
+            |node: &&MemberId| read.has_responded(**node) && !self.up_to_date.contains(node);
+        let mut lacking: Vec<MemberId> =
+            read.quorum.owners().iter().filter(lacks).copied().collect();
         lacking.extend(
             read.replicas_only_in_second_ring(cx).filter(|node| !self.up_to_date.contains(node)),
         );
@@ -300,7 +302,7 @@ impl RepairPhase {
         self.send_repairs(cx, read, &lacking);
     }
 
-    fn send_repairs(&self, cx: &mut Cx<'_>, read: &mut ReadCoordinator, nodes: &[NodeId]) {
+    fn send_repairs(&self, cx: &mut Cx<'_>, read: &mut ReadCoordinator, nodes: &[MemberId]) {
         Repair { merged: &self.merged, is_blocking: true, corruption: None }.send(cx, read, nodes);
     }
 
@@ -321,7 +323,7 @@ impl RepairPhase {
         };
         let is_overdue = read.timers.are_replicas_overdue(cx.now.mono)
             && read.quorum.voters().any(|node| !cx.cluster.can_reach(node) || is_full(node));
-        let blocked: Vec<NodeId> = read
+        let blocked: Vec<MemberId> = read
             .fetched_copies()
             .map(|(node, _)| node)
             .filter(|node| read.counts_as_replica(*node) && !up_to_date.contains(node))
@@ -354,10 +356,10 @@ impl RepairPhase {
         let rejected = self
             .rejections
             .iter()
-            .map(|(node, why)| format!("{}: {why}", cx.cluster.node_name(*node)));
+            .map(|(node, why)| format!("{}: {why}", cx.cluster.member_name(*node)));
         let mut errors: Vec<String> = rejected.collect();
         let down = read.repair_quorum.missing_voters(|node| cx.cluster.can_reach(node));
-        errors.extend(down.map(|node| format!("{}: unreachable", cx.cluster.node_name(node))));
+        errors.extend(down.map(|node| format!("{}: unreachable", cx.cluster.member_name(node))));
         let message = format!(
             "replicas of key {} differ, and fewer than {} of {} could be brought up to date in time \
              ({}). Check these replicas, and try again. A lower r may return stale data",
@@ -372,7 +374,7 @@ impl RepairPhase {
 
 impl ReadCoordinator {
     /// Returns the reachable replicas that are only in the second ring of a ring change, and serve no reads.
-    fn replicas_only_in_second_ring(&self, cx: &Cx<'_>) -> impl Iterator<Item = NodeId> {
+    fn replicas_only_in_second_ring(&self, cx: &Cx<'_>) -> impl Iterator<Item = MemberId> {
         self.repair_quorum
             .voters()
             .filter(|node| !self.quorum.has_voter(*node) && cx.cluster.can_reach(*node))
@@ -383,7 +385,7 @@ impl ReadCoordinator {
     fn replica_responses(
         &self,
         merged: &VersionSet,
-    ) -> impl Iterator<Item = (NodeId, Option<&VersionSet>)> {
+    ) -> impl Iterator<Item = (MemberId, Option<&VersionSet>)> {
         let of_replicas =
             self.fetched_copies().filter(|(node, _)| self.is_repairable_replica(*node));
         of_replicas.map(move |(node, copy)| {
@@ -392,7 +394,7 @@ impl ReadCoordinator {
         })
     }
 
-    fn is_repairable_replica(&self, node: NodeId) -> bool {
+    fn is_repairable_replica(&self, node: MemberId) -> bool {
         !self.counted_as_fallbacks.contains(&node) && self.repair_quorum.has_voter(node)
     }
 
@@ -417,7 +419,7 @@ mod tests {
         for response in responses.into_iter().flatten() {
             merged.merge(response);
         }
-        let nodes: [_; N] = std::array::from_fn(|at| NodeId::new(at.try_into().unwrap()));
+        let nodes: [_; N] = std::array::from_fn(|at| MemberId::new(at.try_into().unwrap()));
         let plan = compare_responses(nodes.into_iter().zip(responses), &merged);
         let stale = nodes.map(|node| plan.stale.contains(&node));
         assert_eq!(stale, nodes.map(|node| !plan.up_to_date.contains(&node)));

@@ -13,7 +13,7 @@ use quorate_model::{
     },
     versions::VersionSet,
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::Cx,
     effect::observability_event::Event,
@@ -34,7 +34,7 @@ impl ReadCoordinator {
         &mut self,
         cx: &mut Cx<'_>,
         incoming: Reply,
-    ) -> Option<(NodeId, FetchResult)> {
+    ) -> Option<(MemberId, FetchResult)> {
         let (from, response) = self.calls.unpack_awaited_reply(cx, incoming)?;
         let gc_epoch = match &response {
             ReadResponse::Record(fetched) => fetched.gc_epoch,
@@ -55,7 +55,7 @@ impl ReadCoordinator {
     fn on_replica_response(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         fetched: FetchReply,
     ) -> Option<FetchResult> {
         let FetchReply { state, suspect, digest, .. } = fetched;
@@ -89,7 +89,7 @@ impl ReadCoordinator {
     fn decode_record(
         &self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         bytes: Bytes,
         is_digest: bool,
     ) -> Option<FetchedCopy> {
@@ -120,7 +120,7 @@ impl ReadCoordinator {
     fn on_fallback_response(
         &self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         response: &StoredHints,
     ) -> FetchResult {
         let mut merged = VersionSet::new();
@@ -162,7 +162,7 @@ impl ReadCoordinator {
     pub(super) fn record_response(
         &mut self,
         cx: &mut Cx<'_>,
-        node: NodeId,
+        node: MemberId,
         mut result: FetchResult,
     ) -> Result<(), ErrorBody> {
         if let FetchResult::Copy { copy, counts } = &mut result {

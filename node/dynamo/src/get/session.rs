@@ -10,7 +10,7 @@ use quorate_model::{
     storage::format,
     versions::{Actor, VersionVector},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{context::Cx, operation_table::Reply};
 use quorate_wire::{ErrorBody, ErrorCode};
 
@@ -140,7 +140,7 @@ impl ReadCoordinator {
     pub(super) fn undelivered_write_error(
         &self,
         cx: &Cx<'_>,
-        nodes: impl IntoIterator<Item = NodeId>,
+        nodes: impl IntoIterator<Item = MemberId>,
     ) -> ErrorBody {
         let message = format!(
             "no replica of key {} has every version that this session has seen, and {} may still \

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use litemap::LiteMap;
 use quorate_gossip::Instant;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 
 /// The time that a replica gets to adopt the current GC epoch before the request is resent.
 const STALE_GC_EPOCH_RETRY_DELAY: Duration = Duration::from_millis(5);
@@ -24,7 +24,7 @@ pub(super) struct ReadTimers {
     /// When to check next for unresponsive nodes. Other nodes' responses do not postpone the check.
     check_at: Instant,
     /// The nodes that responded under an old GC epoch, and when to resend the request to each.
-    resend_at: LiteMap<NodeId, Instant>,
+    resend_at: LiteMap<MemberId, Instant>,
 }
 
 impl ReadTimers {
@@ -48,7 +48,7 @@ impl ReadTimers {
 
     pub(super) fn on_request_sent(
         &mut self,
-        node: NodeId,
+        node: MemberId,
         hedge_at: Option<Instant>,
         retry_at: Instant,
     ) {
@@ -58,7 +58,7 @@ impl ReadTimers {
     }
 
     /// Schedules another request to a node, for when it should have adopted the current GC epoch.
-    pub(super) fn on_stale_gc_epoch(&mut self, node: NodeId, now: Instant) {
+    pub(super) fn on_stale_gc_epoch(&mut self, node: MemberId, now: Instant) {
         let at = now + STALE_GC_EPOCH_RETRY_DELAY;
         self.resend_at.insert(node, at);
         self.retry_at = self.retry_at.min(at);
@@ -66,7 +66,7 @@ impl ReadTimers {
     }
 
     /// Calls `resend` once for each node that has had time to adopt the current GC epoch.
-    pub(super) fn drain_due_resends(&mut self, now: Instant, mut resend: impl FnMut(NodeId)) {
+    pub(super) fn drain_due_resends(&mut self, now: Instant, mut resend: impl FnMut(MemberId)) {
         self.resend_at.retain(|node, at| {
             let is_due = *at <= now;
             if is_due {

@@ -5,7 +5,7 @@ use quorate_model::{
     storage::{RecordKey, format},
     versions::VersionSet,
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::Cx,
     effect::observability_event::Event,
@@ -31,7 +31,7 @@ impl HintedHandoff {
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
-        from: NodeId,
+        from: MemberId,
         id: RpcId,
         body: HintMessage,
     ) {
@@ -56,7 +56,13 @@ impl HintedHandoff {
         }
     }
 
-    fn on_fetch_hints(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, record_key: &RecordKey) {
+    fn on_fetch_hints(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: MemberId,
+        id: RpcId,
+        record_key: &RecordKey,
+    ) {
         let index = cx.replica.hint_index();
         let owners = index.hint_targets_for_key(record_key);
         let is_overloaded = self.lookups.pending.len() >= LOOKUPS_MAX;
@@ -118,7 +124,7 @@ impl HintedHandoff {
 /// Stores a hint for a replica that is down.
 fn store_hint(
     cx: &mut Cx<'_>,
-    from: NodeId,
+    from: MemberId,
     id: RpcId,
     hint: Location,
     record: &bytes::Bytes,

@@ -26,7 +26,7 @@ use quorate_model::{
     storage::{RecordKey, gc_epochs::slot_of_token},
     versions::{VersionSet, VersionVector},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     background_throttle::{TIME_SHARE_FULL_PERMILLE, TransferBatchStats},
     cluster::Cluster,
@@ -62,8 +62,8 @@ const CLEANUP_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) fn required_recipients(
     cluster: &Cluster,
     key: &RecordKey,
-    hint_for: Option<NodeId>,
-) -> Option<Vec<NodeId>> {
+    hint_for: Option<MemberId>,
+) -> Option<Vec<MemberId>> {
     if cluster.catalogue.is_dropped(key.bucket) {
         return Some(Vec::new());
     }
@@ -84,7 +84,7 @@ pub(crate) fn required_recipients(
 #[derive(Debug)]
 pub struct HandoffOp {
     handle: OpHandle,
-    hint_for: Option<NodeId>,
+    hint_for: Option<MemberId>,
     copies: Vec<HandoffEntry>,
     step: HandoffPhase,
     /// The number of local reads or removals that have not ended.
@@ -115,7 +115,7 @@ struct HandoffEntry {
     /// The decoded record, whose versions each receipt must confirm.
     decoded: LocalRecord,
     /// The nodes that must send a receipt.
-    recipients: Vec<NodeId>,
+    recipients: Vec<MemberId>,
     /// The recipients that have not confirmed the record, by a digest or a receipt. A deletion is decided by
     /// the absence of rejections and timeouts, and is checked against this list.
     unconfirmed: Nodes,
@@ -135,7 +135,7 @@ impl HandoffOp {
     pub(crate) fn start_for_hints(
         cx: &mut Cx<'_>,
         keys: Vec<RecordKey>,
-        owner: NodeId,
+        owner: MemberId,
     ) -> OpHandle {
         let unread =
             |key| HandoffRecord { key, record: Bytes::new(), hash: None, gc_epoch: GcEpoch::ZERO };
@@ -170,7 +170,7 @@ impl HandoffOp {
     fn new(
         cx: &mut Cx<'_>,
         records: impl Iterator<Item = HandoffRecord>,
-        hint_for: Option<NodeId>,
+        hint_for: Option<MemberId>,
     ) -> Self {
         let handle = cx.out.new_op_handle();
         let copy = |snapshot| HandoffEntry {
@@ -281,7 +281,7 @@ impl HandoffOp {
     }
 
     fn send_records(&mut self, cx: &mut Cx<'_>) {
-        let mut batches: LiteMap<NodeId, Vec<HandoffRecord>> = LiteMap::new();
+        let mut batches: LiteMap<MemberId, Vec<HandoffRecord>> = LiteMap::new();
         for copy in self.copies.iter().filter(|copy| copy.disposition.is_none()) {
             for node in &copy.recipients {
                 batches.entry(*node).or_default().push(copy.snapshot.clone());
@@ -328,7 +328,7 @@ impl HandoffOp {
     /// Stops waiting for receipts, and deletes or quarantines the copies that need not be kept.
     fn remove_local_copies(&mut self, cx: &mut Cx<'_>) {
         for copy in &mut self.copies {
-            let is_pending = |node: &&NodeId| !self.receipts.has_responded(**node);
+            let is_pending = |node: &&MemberId| !self.receipts.has_responded(**node);
             copy.disposition.get_or_insert_with(|| match copy.recipients.iter().find(is_pending) {
                 Some(node) => LocalCopyAction::Keep(HandoffOutcome::TimedOut(*node)),
                 None => LocalCopyAction::Delete(HandoffOutcome::Delivered),
@@ -455,7 +455,7 @@ impl Operation for HandoffOp {
 }
 
 impl HandoffEntry {
-    fn storage_location(&self, hint_for: Option<NodeId>) -> Location {
+    fn storage_location(&self, hint_for: Option<MemberId>) -> Location {
         Location { key: self.snapshot.key.clone(), hint_for }
     }
 
@@ -479,7 +479,7 @@ impl HandoffEntry {
     fn local_copy_action_for_ack(
         &self,
         cx: &Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         verdict: WriteAck,
         vector: &VersionVector,
     ) -> Option<LocalCopyAction> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_model::gc_epoch::GcEpoch;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::message::RpcId;
 
 /// Maximum number of peers' requests for hints that this node handles at a time.
@@ -12,12 +12,12 @@ pub(crate) const LOOKUPS_MAX: usize = 1_024;
 /// A peer's request for all hints of a key.
 #[derive(Debug)]
 pub(crate) struct HintLookup {
-    pub(crate) requester: NodeId,
+    pub(crate) requester: MemberId,
     pub(crate) id: RpcId,
     pub(crate) pending_reads: usize,
     pub(crate) bytes: usize,
     pub(crate) complete: bool,
-    pub(crate) hints: Vec<(NodeId, bytes::Bytes)>,
+    pub(crate) hints: Vec<(MemberId, bytes::Bytes)>,
     pub(crate) gc_epoch: GcEpoch,
 }
 

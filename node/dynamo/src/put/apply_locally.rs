@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use quorate_gossip::Instant;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::Cx,
     effect::{internal_message::LocalWorkResult, observability_event::Event},
@@ -104,7 +104,7 @@ pub(super) fn on_rejected(
         }
         cx.out.emit_event(Event::Rejected { limit });
     }
-    let is_other = |node: &NodeId| *node != cx.cluster.me && cx.cluster.can_reach(*node);
+    let is_other = |node: &MemberId| *node != cx.cluster.me && cx.cluster.can_reach(*node);
     let may_succeed_elsewhere = *why == Rejection::Unreadable
         || matches!(why, Rejection::CounterFull | Rejection::Limit(Limit::DiskFull))
             && coordinator.quorum.owners().iter().any(is_other);

@@ -7,7 +7,7 @@ use quorate_model::{
     quorum::{Nodes, Quorum, SloppyFallbacks},
     versions::VersionSet,
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     cluster::key_owners::QuorumSiteScope,
     context::{Cx, Origin},
@@ -32,7 +32,7 @@ pub(crate) struct WriteCoordinator {
     /// Set once the write has needed a preliminary read. Each later attempt to apply it reads again.
     pub(super) needs_read: bool,
     /// The replica for which the local copy counts, if that copy is a hint.
-    pub(super) fallback_for: Option<NodeId>,
+    pub(super) fallback_for: Option<MemberId>,
     /// The message id with which replication begins.
     pub(super) first_rpc: RpcId,
     /// The client's request, kept in case another replica has to coordinate it. `None` for a forwarded
@@ -46,7 +46,7 @@ pub(crate) enum CoordinatorRole {
     /// The node owns the key, and stores the new version in its record.
     Owner,
     /// The node stands in for this owner, and stores the new version as a hint for it.
-    FallbackFor(NodeId),
+    FallbackFor(MemberId),
 }
 
 /// The next step of a write that has no version yet.
@@ -159,17 +159,17 @@ pub(super) fn check_quorum_given_reachability(
     cx: &Cx<'_>,
     write: &EventualWrite,
     quorum: &Quorum,
-    reaches: impl Fn(NodeId) -> bool + Copy,
+    reaches: impl Fn(MemberId) -> bool + Copy,
 ) -> Result<(), ErrorBody> {
     // Finding the fallbacks walks along the ring, so do it only if the owners are too few.
     let voters: Nodes = quorum.voters().collect();
-    let mut fallbacks: LiteMap<&str, Vec<NodeId>> = LiteMap::new();
+    let mut fallbacks: LiteMap<&str, Vec<MemberId>> = LiteMap::new();
     if write.sloppy && !quorum.is_met(reaches) {
         for node in cx.cluster.reachable_fallbacks(&write.record_key, &voters) {
             fallbacks.entry(cx.cluster.site_of(node)).or_default().push(node);
         }
     }
-    let usable_fallbacks = |owners: &[NodeId]| {
+    let usable_fallbacks = |owners: &[MemberId]| {
         let spare = owners.first().and_then(|owner| fallbacks.get(cx.cluster.site_of(*owner)));
         spare.map_or(SloppyFallbacks::NONE, |spare| SloppyFallbacks::Spare(spare))
     };

@@ -23,7 +23,7 @@ pub(super) fn unknown_outcome_error(
     let pending = replication.into_iter().flat_map(ReplicationPhase::unacknowledged_nodes);
     let errors = pending.map(|(node, limit)| {
         let why = limit.map_or("no response", Limit::as_str);
-        format!("{}: {why}", cx.cluster.node_name(node))
+        format!("{}: {why}", cx.cluster.member_name(node))
     });
     let errors = errors.collect::<Vec<_>>().join(", ");
     let stored_on = || replication.into_iter().flat_map(|sent| sent.acks().acknowledging_nodes());

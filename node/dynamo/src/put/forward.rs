@@ -23,7 +23,7 @@ use std::{
 
 use quorate_gossip::Instant;
 use quorate_model::storage::{RecordKey, gc_epochs::slot_of_token};
-use quorate_ring::{NodeId, Phase};
+use quorate_ring::{MemberId, Phase};
 use quorate_runtime::{
     cluster::peer_health::transfer_time_allowance,
     context::{Cx, Origin},
@@ -57,7 +57,7 @@ const PROPOSER_TIMEOUT_ROUND_TRIPS: u32 = 8;
 const DEDUP_ENTRIES_MAX: usize = 4_096;
 
 /// The sender, the id and the remaining time of a forwarded write.
-type ForwardId = (NodeId, RpcId, Duration);
+type ForwardId = (MemberId, RpcId, Duration);
 
 /// A write request as its client has sent it, with that client's identity.
 #[derive(Clone, Debug)]
@@ -80,7 +80,7 @@ enum FallbackCoordinatorPolicy {
 #[derive(Debug)]
 pub struct CoordinatorCandidates {
     record_key: RecordKey,
-    owners: Vec<NodeId>,
+    owners: Vec<MemberId>,
     fallbacks: FallbackCoordinatorPolicy,
     order: CoordinatorOrder,
     /// True if this node's disk is slow to read the key. The other owners are then asked first.
@@ -146,7 +146,7 @@ impl CoordinatorCandidates {
     }
 
     /// Removes an owner from the possible coordinators.
-    pub(crate) fn without_candidate(mut self, node: NodeId) -> Self {
+    pub(crate) fn without_candidate(mut self, node: MemberId) -> Self {
         self.owners.retain(|owner| *owner != node);
         self
     }
@@ -166,11 +166,11 @@ pub struct ForwardOp {
     /// not prove that it did not apply another.
     next_id: RpcId,
     /// The attempts that may have applied the write, each with its id and its node.
-    attempts: Vec<(RpcId, NodeId)>,
+    attempts: Vec<(RpcId, MemberId)>,
     /// The attempts among them that have ended with an unknown outcome.
     abandoned_attempts: Vec<RpcId>,
     /// The nodes that have rejected the forwarded write.
-    rejected_by: Vec<NodeId>,
+    rejected_by: Vec<MemberId>,
     /// The error to return at `retry_at`, unless a new ring provides another coordinator by then.
     deferred_response: Option<Response>,
     retry_at: Instant,
@@ -259,7 +259,7 @@ impl ForwardOp {
     }
 
     /// Records an attempt at `node`, and returns the RPC id that the node's response will carry.
-    fn record_attempt(&mut self, cx: &Cx<'_>, node: NodeId) -> RpcId {
+    fn record_attempt(&mut self, cx: &Cx<'_>, node: MemberId) -> RpcId {
         self.write.retry |= !self.attempts.is_empty();
         self.write.resent |= !self.attempts.is_empty();
         let id = self.next_id;
@@ -270,7 +270,7 @@ impl ForwardOp {
     }
 
     /// Waits for a coordinator. A fixed one is probed halfway, unless it has shown that it is running.
-    fn wait_for(&mut self, cx: &Cx<'_>, node: NodeId) {
+    fn wait_for(&mut self, cx: &Cx<'_>, node: MemberId) {
         let timeout = self.attempt_timeout(cx, node);
         self.waiting_since = cx.now.mono;
         self.retry_at = cx.now.mono + timeout;
@@ -318,9 +318,9 @@ impl ForwardOp {
     }
 
     /// Returns the next coordinator to try: the most preferred among those with the fewest attempts.
-    fn choose_coordinator(&self, cx: &Cx<'_>) -> Option<NodeId> {
+    fn choose_coordinator(&self, cx: &Cx<'_>) -> Option<MemberId> {
         let has_space = !cx.cluster.host_status.disk_low || self.write.value.is_none();
-        let is_eligible = |node: &NodeId| {
+        let is_eligible = |node: &MemberId| {
             !self.rejected_by.contains(node) && (has_space || *node != cx.cluster.me)
         };
         let replicas = &self.coordinators.owners;
@@ -351,7 +351,7 @@ impl ForwardOp {
             return Some(active);
         }
         // Use fallbacks only after every owner was tried, and only if some owner has not responded.
-        let is_unresponsive = |node: &NodeId| !self.rejected_by.contains(node);
+        let is_unresponsive = |node: &MemberId| !self.rejected_by.contains(node);
         if self.coordinators.fallbacks == FallbackCoordinatorPolicy::Reachable
             && order.iter().all(|node| self.attempt_count_at_node(*node) > 0)
             && replicas.iter().any(is_unresponsive)
@@ -371,7 +371,7 @@ impl ForwardOp {
     fn paxos_proposer_preference(
         &self,
         cx: &Cx<'_>,
-        node: NodeId,
+        node: MemberId,
     ) -> (bool, bool, bool, Option<usize>) {
         let last = cx.replica.last_proposer(&self.coordinators.record_key);
         let was_last =
@@ -382,7 +382,7 @@ impl ForwardOp {
 
     /// True if an owner of a strong key may have rejected the write because it has switched to a ring in
     /// which it is no longer an owner. This node will then soon learn the new owners.
-    fn owner_may_have_newer_ring(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+    fn owner_may_have_newer_ring(&self, cx: &Cx<'_>, node: MemberId) -> bool {
         let next_owners = cx.cluster.extra_write_ring_owners(&self.coordinators.record_key);
         self.coordinators.is_strong()
             && self.rejected_by.last() == Some(&node)
@@ -392,13 +392,13 @@ impl ForwardOp {
     }
 
     /// Returns how many attempts at a node may have applied the write.
-    fn attempt_count_at_node(&self, node: NodeId) -> usize {
+    fn attempt_count_at_node(&self, node: MemberId) -> usize {
         self.attempts.iter().filter(|(_, tried)| *tried == node).count()
     }
 
     /// Returns how long to wait for a coordinator before also trying another. Several nodes may be
     /// unresponsive, so each gets only part of the remaining time. Once all were tried, the timeouts grow.
-    fn attempt_timeout(&self, cx: &Cx<'_>, node: NodeId) -> Duration {
+    fn attempt_timeout(&self, cx: &Cx<'_>, node: MemberId) -> Duration {
         let value_bytes = self.write.value.as_deref().map_or(0, <[u8]>::len);
         let mut rpc_timeout = cx.rpc_timeout(node) * 4
             + Duration::from_millis(50)
@@ -499,7 +499,7 @@ impl ForwardOp {
     fn on_coordinator_response(
         &mut self,
         cx: &mut Cx<'_>,
-        from: NodeId,
+        from: MemberId,
         id: RpcId,
         mut response: Response,
     ) -> StepOutcome {
@@ -603,8 +603,8 @@ impl ForwardOp {
 
     /// Ends the write if owners are unreachable, no attempt can respond, and no other node can be asked.
     pub fn fail_if_coordinators_lost(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
-        let is_reachable = |node: &NodeId| cx.cluster.can_reach(*node);
-        let may_respond = |(id, node): &(RpcId, NodeId)| {
+        let is_reachable = |node: &MemberId| cx.cluster.can_reach(*node);
+        let may_respond = |(id, node): &(RpcId, MemberId)| {
             is_reachable(node) && !self.abandoned_attempts.contains(id)
         };
         if self.attempts.is_empty()
@@ -625,13 +625,13 @@ impl ForwardOp {
             let message = format!(
                 "{} and the replicas of key {key} did not agree on the cluster configuration in \
                  time",
-                cx.cluster.node_name(cx.cluster.me)
+                cx.cluster.member_name(cx.cluster.me)
             );
             return ErrorBody::new(ErrorCode::Unavailable, message)
                 .not_applied()
                 .with_advice("Try again");
         }
-        let tried: BTreeSet<NodeId> = self.attempts.iter().map(|(_, node)| *node).collect();
+        let tried: BTreeSet<MemberId> = self.attempts.iter().map(|(_, node)| *node).collect();
         let names = cx.cluster.node_names(tried).join(", ");
         let message = format!(
             "timed out waiting for {names} to coordinate the write to key {key}. The write may \
@@ -712,7 +712,7 @@ pub struct ForwardDedup {
 
 impl ForwardDedup {
     /// True if this message has not arrived before.
-    pub fn is_first_delivery(&mut self, from: NodeId, id: RpcId, time_left: Duration) -> bool {
+    pub fn is_first_delivery(&mut self, from: MemberId, id: RpcId, time_left: Duration) -> bool {
         let forward = (from, id, time_left);
         if !self.seen_ids.insert(forward) {
             return false;
@@ -735,18 +735,18 @@ mod tests {
     #[test]
     fn forward_dedup_distinguishes_duplicates_from_retries() {
         let mut forward_dedup = ForwardDedup::default();
-        let node = NodeId::from_name("n1");
+        let node = MemberId::from_name("n1");
         let time_left = Duration::from_millis(20);
         assert!(forward_dedup.is_first_delivery(node, RpcId(1), time_left));
         assert!(!forward_dedup.is_first_delivery(node, RpcId(1), time_left));
         assert!(forward_dedup.is_first_delivery(node, RpcId(1), time_left / 2));
-        assert!(forward_dedup.is_first_delivery(NodeId::from_name("n2"), RpcId(1), time_left));
+        assert!(forward_dedup.is_first_delivery(MemberId::from_name("n2"), RpcId(1), time_left));
     }
 
     #[test]
     fn forward_dedup_size_is_bounded() {
         let mut forward_dedup = ForwardDedup::default();
-        let node = NodeId::from_name("n1");
+        let node = MemberId::from_name("n1");
         for id in 0..10_000 {
             assert!(forward_dedup.is_first_delivery(node, RpcId(id), Duration::ZERO));
         }

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_model::{node_map::NodeMap, quorum::Quorum};
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     cluster::peer_health::transfer_time_allowance,
     context::Cx,
@@ -50,9 +50,9 @@ pub(super) struct ReplicationPhase {
     pending: NodeMap<UnacknowledgedCopy>,
     acks: Acks,
     /// The fallbacks that were asked, each with the replica it replaces.
-    fallbacks: LiteMap<NodeId, NodeId>,
+    fallbacks: LiteMap<MemberId, MemberId>,
     /// The fallbacks that have rejected their hints, each with the limit that it has reached.
-    rejected_hints: LiteMap<NodeId, Limit>,
+    rejected_hints: LiteMap<MemberId, Limit>,
     /// Until when a write that has met its quorum waits for a copy in another zone.
     zone_deadline: Option<Instant>,
 }
@@ -129,7 +129,7 @@ impl ReplicationPhase {
         false
     }
 
-    fn on_replicate_response(&mut self, cx: &mut Cx<'_>, from: NodeId, verdict: &WriteAck) {
+    fn on_replicate_response(&mut self, cx: &mut Cx<'_>, from: MemberId, verdict: &WriteAck) {
         let is_fallback = self.fallbacks.contains_key(&from);
         match *verdict {
             WriteAck::Durable | WriteAck::Stored => {
@@ -182,13 +182,13 @@ impl ReplicationPhase {
         }
     }
 
-    fn may_count(&self, node: NodeId) -> bool {
+    fn may_count(&self, node: MemberId) -> bool {
         self.quorum.has_voter(node) || self.fallbacks.contains_key(&node)
     }
 
     /// Records that a node has stored the record. A hint counts only if it is durable, and a node that has
     /// ceased to be a replica does not count.
-    pub(super) fn record_ack(&mut self, node: NodeId, durable: bool) {
+    pub(super) fn record_ack(&mut self, node: MemberId, durable: bool) {
         match self.fallbacks.get(&node) {
             Some(&owner) if durable => self.acks.insert(node, Ack::Hint { owner }),
             None if self.quorum.has_voter(node) => self.acks.insert(node, Ack::Replica { durable }),
@@ -206,7 +206,7 @@ impl ReplicationPhase {
     }
 
     /// Starts to wait for one node's copy, with timers for resending and for a fallback.
-    fn start_ack_timers(&mut self, cx: &Cx<'_>, node: NodeId) {
+    fn start_ack_timers(&mut self, cx: &Cx<'_>, node: MemberId) {
         let wait = cx.rpc_timeout(node) + transfer_time_allowance(self.sender.record.len());
         let sent_at = cx.now.mono;
         // Wait for this node for at most a quarter of the remaining time, to leave time for a fallback node.
@@ -235,7 +235,7 @@ impl ReplicationPhase {
     /// Sends the record again to each node whose timer is due.
     pub(super) fn resend_overdue_copies(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-        let due: Vec<NodeId> = self
+        let due: Vec<MemberId> = self
             .pending
             .iter()
             .filter(|(_, copy)| copy.resend.is_due(now))
@@ -257,7 +257,7 @@ impl ReplicationPhase {
     }
 
     /// Sends the whole record to a replica, or as a hint to a fallback.
-    fn send_record(&self, cx: &mut Cx<'_>, node: NodeId) {
+    fn send_record(&self, cx: &mut Cx<'_>, node: MemberId) {
         match self.fallbacks.get(&node) {
             None => self.sender.send(cx, node, None),
             Some(owner) => self.sender.send_hint(cx, node, *owner),
@@ -318,7 +318,7 @@ impl ReplicationPhase {
         self.replicate(cx, None);
     }
 
-    pub(super) fn forget_ack(&mut self, node: NodeId) {
+    pub(super) fn forget_ack(&mut self, node: MemberId) {
         self.acks.retain(|other, _| other != node);
     }
 
@@ -328,7 +328,7 @@ impl ReplicationPhase {
 
     /// Returns the replicas and fallbacks that have not acknowledged, each with the reason for its last
     /// rejection.
-    pub(super) fn unacknowledged_nodes(&self) -> impl Iterator<Item = (NodeId, Option<Limit>)> {
+    pub(super) fn unacknowledged_nodes(&self) -> impl Iterator<Item = (MemberId, Option<Limit>)> {
         let pending = self.pending.iter().map(|(node, copy)| (*node, copy.limit));
         let rejected = self.rejected_hints.iter();
         pending.chain(rejected.map(|(node, limit)| (*node, Some(*limit))))

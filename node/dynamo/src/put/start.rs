@@ -6,7 +6,7 @@
 
 use quorate_gossip::Instant;
 use quorate_model::storage::RecordKey;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::{Cx, Origin},
     operation_table::Operations,
@@ -71,8 +71,8 @@ pub fn is_first_reachable_owner(cx: &Cx<'_>, key: &RecordKey) -> bool {
 
 /// True if this fallback should try forwarding to the owners before coordinating the write itself. An owner
 /// reuses its version vector entry for a key, whereas a fallback adds new entries, which accumulate.
-fn should_try_owners_first(cx: &Cx<'_>, write: &EventualWrite, sender: NodeId) -> bool {
-    let may_respond = |owner: &NodeId| *owner != sender && cx.cluster.can_reach(*owner);
+fn should_try_owners_first(cx: &Cx<'_>, write: &EventualWrite, sender: MemberId) -> bool {
+    let may_respond = |owner: &MemberId| *owner != sender && cx.cluster.can_reach(*owner);
     let owners = cx.cluster.owners_serving_this_site(&write.record_key);
     // A node forwards to itself only after trying the owners. A resent write may already have timed out on
     // the same owners, and waiting again would exhaust its deadline.
@@ -98,7 +98,7 @@ fn coordinator_role(
             // Prefer another coordinator if this node's disk is nearly full, or if the write needs the
             // cluster's time and this node does not know it yet.
             let is_disk_low = cluster.host_status.disk_low && write.value.is_some();
-            let is_other = |node: &NodeId| *node != me && cluster.can_reach(*node);
+            let is_other = |node: &MemberId| *node != me && cluster.can_reach(*node);
             let forwards = (is_disk_low || write.timing.lacks_cluster_time())
                 && (owners.iter().any(is_other) || fallbacks().iter().any(is_other));
             let is_eligible = if write.needs_one_coordinator {

@@ -5,12 +5,12 @@ use proptest::prelude::*;
 use super::*;
 
 /// Returns a membership test for `set`, in which bit i stands for node i.
-fn in_set(set: u8) -> impl Fn(NodeId) -> bool {
+fn in_set(set: u8) -> impl Fn(MemberId) -> bool {
     move |node| set >> node.get() & 1 == 1
 }
 
 fn nodes(set: u8) -> Nodes {
-    let all = (0..8).map(NodeId::new);
+    let all = (0..8).map(MemberId::new);
     all.filter(|node| in_set(set)(*node)).collect()
 }
 
@@ -38,7 +38,7 @@ fn overlap(a: &Quorum, b: &Quorum) -> bool {
 
 #[test]
 fn change_of_n_scales_w_of_bucket_but_not_w_of_request() {
-    let nodes: Nodes = (0..8).map(NodeId::new).collect();
+    let nodes: Nodes = (0..8).map(MemberId::new).collect();
     let bucket = BucketInfo { n: 3, w: 2, ..BucketInfo::default() };
     for (request_w, needed) in [(None, 3), (Some(2), 2)] {
         let threshold = Threshold::for_write(&bucket, request_w, None);

@@ -18,7 +18,7 @@ pub mod member_incarnations;
 pub mod process_state;
 
 use bytes::{BufMut as _, Bytes};
-use quorate_ring::{NodeId, NodeUuid};
+use quorate_ring::{MemberId, NodeUuid};
 use quorate_wire::QuarantineReason;
 
 use crate::{
@@ -50,7 +50,7 @@ pub struct Identity {
     /// The cluster that this data directory belongs to.
     pub cluster: u128,
     /// The cluster member that this data directory belongs to.
-    pub node: NodeId,
+    pub node: MemberId,
     /// UUID of the data directory. It names the node in dots and version vectors.
     pub uuid: NodeUuid,
     /// How many times a process has started on this data directory under its present UUID.
@@ -90,9 +90,9 @@ pub enum IdentityError {
     #[error("this data directory belongs to node {found}, not to {expected}")]
     ForeignMember {
         /// The member stored in the data directory.
-        found: NodeId,
+        found: MemberId,
         /// The member that starts.
-        expected: NodeId,
+        expected: MemberId,
     },
     /// The stored identity is corrupt.
     #[error("the identity record of this data directory is corrupt")]
@@ -115,7 +115,7 @@ pub enum IdentityError {
 pub fn identity_for_startup(
     stored: Option<&[u8]>,
     cluster: u128,
-    node: NodeId,
+    node: MemberId,
     lost_data: bool,
     fresh_uuid: NodeUuid,
 ) -> Result<(Identity, Vec<Write>), IdentityError> {
@@ -164,7 +164,7 @@ fn incarnation_nonce(random: NodeUuid) -> u64 {
 }
 
 impl Identity {
-    fn for_first_boot(cluster: u128, node: NodeId, uuid: NodeUuid) -> Self {
+    fn for_first_boot(cluster: u128, node: MemberId, uuid: NodeUuid) -> Self {
         Self {
             cluster,
             node,
@@ -193,7 +193,7 @@ impl Identity {
     /// # Errors
     ///
     /// If it does not. The directory may be its owner's only one, so the caller must not change it.
-    pub fn check_owner(&self, cluster: u128, node: NodeId) -> Result<(), IdentityError> {
+    pub fn check_owner(&self, cluster: u128, node: MemberId) -> Result<(), IdentityError> {
         if self.cluster != cluster {
             Err(IdentityError::ForeignCluster { found: self.cluster, expected: cluster })
         } else if self.node != node {
@@ -269,7 +269,7 @@ fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
     let [rebuilding] = take_bytes::<1>(&mut rest)?;
     let identity = Identity {
         cluster,
-        node: NodeId::new(u64::from_le_bytes(take_bytes(&mut rest)?)),
+        node: MemberId::new(u64::from_le_bytes(take_bytes(&mut rest)?)),
         uuid,
         boot_count,
         total_starts,
@@ -297,7 +297,7 @@ mod tests {
 
     use super::*;
 
-    const ME: NodeId = NodeId::new(3);
+    const ME: MemberId = MemberId::new(3);
     const UUID: NodeUuid = NodeUuid::new(7);
     const OTHER: NodeUuid = NodeUuid::new(8);
 
@@ -353,7 +353,7 @@ mod tests {
     #[test]
     fn directory_of_other_member_is_rejected_even_after_data_loss() {
         let (_, write) = identity_for_startup(None, 1, ME, false, UUID).unwrap();
-        let expected = NodeId::new(4);
+        let expected = MemberId::new(4);
         for lost_data in [false, true] {
             assert_eq!(
                 identity_for_startup(Some(&stored(&write)), 1, expected, lost_data, OTHER),

@@ -87,7 +87,7 @@ pub fn recovery_writes(
 
 #[cfg(test)]
 mod tests {
-    use quorate_ring::{ClusterVersion, Member, NodeId, NodeUuid, PartitionCount, Ring};
+    use quorate_ring::{ClusterVersion, Member, MemberId, NodeUuid, PartitionCount, Ring};
 
     use super::*;
     use crate::storage::{
@@ -107,7 +107,7 @@ mod tests {
     }
 
     fn metadata(uuid: u128, keys: &[&'static [u8]]) -> Rows {
-        let started = identity_for_startup(None, 1, NodeId::new(1), false, NodeUuid::new(uuid));
+        let started = identity_for_startup(None, 1, MemberId::new(1), false, NodeUuid::new(uuid));
         let rows = keys.iter().map(|key| (Bytes::from_static(key), "x".into())).collect();
         with_config(apply(rows, started.unwrap().1), ClusterVersion::V4, "")
     }

@@ -9,7 +9,7 @@
 //! The callers decide which records to quarantine, and when.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_wire::QuarantineReason;
 
 use super::{Table, Write, record_chunks};
@@ -35,7 +35,7 @@ pub struct QuarantineKey {
     /// The record's key.
     pub key: RecordKey,
     /// The replica that the record was kept for, if it was a hint.
-    pub hint_for: Option<NodeId>,
+    pub hint_for: Option<MemberId>,
     /// When it was quarantined, in Unix milliseconds by that node's clock.
     pub since_ms: u64,
 }
@@ -49,7 +49,7 @@ impl QuarantineKey {
             BytesMut::with_capacity(QUARANTINE_PREFIX.len() + object.len() + KEY_SUFFIX_BYTES);
         out.put_slice(QUARANTINE_PREFIX);
         out.put_slice(&object);
-        out.put_u64(self.hint_for.map_or(0, NodeId::get));
+        out.put_u64(self.hint_for.map_or(0, MemberId::get));
         out.put_u64(self.since_ms);
         out.freeze()
     }
@@ -63,7 +63,7 @@ impl QuarantineKey {
 
         Some(Self {
             key: RecordKey::parse_store_key(&store_key.slice_ref(object))?,
-            hint_for: (*hint_for != [0; 8]).then(|| NodeId::new(u64::from_be_bytes(*hint_for))),
+            hint_for: (*hint_for != [0; 8]).then(|| MemberId::new(u64::from_be_bytes(*hint_for))),
             since_ms: u64::from_be_bytes(*since_ms),
         })
     }
@@ -150,7 +150,7 @@ mod tests {
     fn quarantined() -> QuarantineKey {
         QuarantineKey {
             key: RecordKey::new(0x0102, BucketId(3), "milk".into()),
-            hint_for: Some(NodeId::new(4)),
+            hint_for: Some(MemberId::new(4)),
             since_ms: 5,
         }
     }

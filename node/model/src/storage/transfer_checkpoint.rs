@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
-use quorate_ring::{NodeId, NodeUuid};
+use quorate_ring::{MemberId, NodeUuid};
 
 use super::{
     Table, Write, cluster_state::META_TRANSFER_CHECKPOINT_KEY, metadata_framing::MetadataFormat,
@@ -20,7 +20,7 @@ pub struct Checkpoint {
     /// A hash of the plan, and of the parts of the configuration on which it relies.
     pub plan_hash: u64,
     /// The data directories of this node and of the sources.
-    pub directories: BTreeMap<NodeId, NodeUuid>,
+    pub directories: BTreeMap<MemberId, NodeUuid>,
     /// The bytes received so far.
     pub received_bytes: u64,
     /// For each started transfer: its index in the plan, and the store key at which it resumes. The key is
@@ -62,7 +62,7 @@ impl Checkpoint {
             cursors: Vec::new(),
         };
         for _ in 0..rest.try_get_u32_le().ok()? {
-            let node = NodeId::new(rest.try_get_u64_le().ok()?);
+            let node = MemberId::new(rest.try_get_u64_le().ok()?);
             let directory = NodeUuid::new(rest.try_get_u128_le().ok()?);
             checkpoint.directories.insert(node, directory);
         }
@@ -89,7 +89,7 @@ mod tests {
         let checkpoint = Checkpoint {
             plan_hash: 1,
             received_bytes: 2,
-            directories: [(NodeId::new(3), NodeUuid::new(4))].into(),
+            directories: [(MemberId::new(3), NodeUuid::new(4))].into(),
             cursors: vec![(5, Bytes::new()), (6, "k".into())],
         };
         let golden = b"QTRF\x01\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x01\0\0\0\x03\0\0\0\0\0\0\0\

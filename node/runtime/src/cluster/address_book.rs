@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use litemap::LiteMap;
 use quorate_gossip::Instant;
-use quorate_ring::{MEMBERS_MAX, Member, NodeId};
+use quorate_ring::{MEMBERS_MAX, Member, MemberId};
 
 /// The time of the last contact with a node, which may precede the start of this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,22 +57,22 @@ pub(crate) struct NodeRemovalRecord {
 /// The address book of the cluster.
 #[derive(Debug, Default)]
 pub struct AddressBook {
-    announced: LiteMap<NodeId, AnnouncedAddress>,
-    forgotten: LiteMap<NodeId, NodeRemovalRecord>,
+    announced: LiteMap<MemberId, AnnouncedAddress>,
+    forgotten: LiteMap<MemberId, NodeRemovalRecord>,
     /// This node's own entry, as announced to others.
     own_member: Option<Member>,
     /// Peers that may not know this node's current address.
-    peers_to_notify: BTreeSet<NodeId>,
+    peers_to_notify: BTreeSet<MemberId>,
 }
 
 impl AddressBook {
     /// Returns the address that a member has announced in place of its address in the ring, if any.
-    pub(crate) fn announced_address(&self, node: NodeId) -> Option<&str> {
+    pub(crate) fn announced_address(&self, node: MemberId) -> Option<&str> {
         self.announced.get(&node).map(|announced| announced.address.as_str())
     }
 
     /// Returns the highest known version of a node's address; zero if the node has never moved.
-    pub(crate) fn address_version(&self, node: NodeId) -> u64 {
+    pub(crate) fn address_version(&self, node: MemberId) -> u64 {
         let moved = self.announced.get(&node).map(|announced| announced.version);
         let forgotten = self.forgotten.get(&node).map(|forgotten| forgotten.version);
         moved.max(forgotten).unwrap_or(0)
@@ -82,7 +82,7 @@ impl AddressBook {
     /// address wins, so that all nodes choose the same one.
     pub(crate) fn update_address_if_newer(
         &mut self,
-        node: NodeId,
+        node: MemberId,
         address: &str,
         version: u64,
     ) -> bool {
@@ -98,13 +98,13 @@ impl AddressBook {
         }
     }
 
-    pub(crate) fn remove_address(&mut self, node: NodeId) {
+    pub(crate) fn remove_address(&mut self, node: MemberId) {
         self.announced.remove(&node);
     }
 
     /// Members that announced a new address: id, address and version.
-    pub(crate) fn members_with_new_address(&self) -> impl Iterator<Item = (NodeId, &str, u64)> {
-        let is_announced = |(_, announced): &(&NodeId, &AnnouncedAddress)| announced.version != 0;
+    pub(crate) fn members_with_new_address(&self) -> impl Iterator<Item = (MemberId, &str, u64)> {
+        let is_announced = |(_, announced): &(&MemberId, &AnnouncedAddress)| announced.version != 0;
         let entries = self.announced.iter().filter(is_announced);
         entries.map(|(node, announced)| (*node, announced.address.as_str(), announced.version))
     }
@@ -124,7 +124,7 @@ impl AddressBook {
 
     /// True if an operator has removed the node, and `version` (of the node's description) is from before the
     /// removal. A later version means that the node has joined again, and cancels the removal.
-    pub(crate) fn is_removed_at_version(&mut self, node: NodeId, version: u64) -> bool {
+    pub(crate) fn is_removed_at_version(&mut self, node: MemberId, version: u64) -> bool {
         let forgotten = self.forgotten.get(&node).map(|forgotten| forgotten.version);
         let has_rejoined = forgotten.is_some_and(|forgotten| forgotten < version);
         if has_rejoined {
@@ -134,7 +134,7 @@ impl AddressBook {
     }
 
     /// Cancels the removal of a node that is a member of the ring again.
-    pub(crate) fn mark_rejoined(&mut self, node: NodeId) {
+    pub(crate) fn mark_rejoined(&mut self, node: MemberId) {
         self.forgotten.remove(&node);
     }
 
@@ -161,18 +161,18 @@ impl AddressBook {
     /// Marks peers that may not know this node's current address.
     pub(crate) fn mark_peers_unaware_of_address(
         &mut self,
-        peers: impl IntoIterator<Item = NodeId>,
+        peers: impl IntoIterator<Item = MemberId>,
     ) {
         self.peers_to_notify.extend(peers);
     }
 
     /// Records that a peer has reached this node, and so knows its address.
-    pub fn mark_peer_aware_of_address(&mut self, by: NodeId) {
+    pub fn mark_peer_aware_of_address(&mut self, by: MemberId) {
         self.peers_to_notify.remove(&by);
     }
 
     /// The peers that may not know this node's current address.
-    pub fn peers_unaware_of_address(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub fn peers_unaware_of_address(&self) -> impl Iterator<Item = MemberId> + '_ {
         self.peers_to_notify.iter().copied()
     }
 }
@@ -183,7 +183,7 @@ mod tests {
 
     use super::*;
 
-    const NODE: NodeId = NodeId::new(4);
+    const NODE: MemberId = MemberId::new(4);
 
     fn forgotten_node(version: u64) -> NodeRemovalRecord {
         let member = Member::new("n4", "h:1", "z", 1).unwrap();
@@ -223,9 +223,9 @@ mod tests {
     #[test]
     fn address_is_announced_until_peer_makes_contact() {
         let mut addresses = AddressBook::default();
-        addresses.mark_peers_unaware_of_address([NODE, NodeId::new(5)]);
+        addresses.mark_peers_unaware_of_address([NODE, MemberId::new(5)]);
         addresses.mark_peer_aware_of_address(NODE);
-        assert_eq!(addresses.peers_unaware_of_address().collect::<Vec<_>>(), [NodeId::new(5)]);
+        assert_eq!(addresses.peers_unaware_of_address().collect::<Vec<_>>(), [MemberId::new(5)]);
     }
 
     proptest! {
@@ -238,7 +238,7 @@ mod tests {
             let merged = |announcements: &[(u64, u64, u64)]| {
                 let mut addresses = AddressBook::default();
                 for (node, port, version) in announcements {
-                    addresses.update_address_if_newer(NodeId::new(*node), &format!("h:{port}"), *version);
+                    addresses.update_address_if_newer(MemberId::new(*node), &format!("h:{port}"), *version);
                 }
                 let moved = addresses.members_with_new_address();
                 let all = moved.map(|(node, address, version)| (node, address.to_owned(), version));

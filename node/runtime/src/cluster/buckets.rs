@@ -28,7 +28,7 @@ use quorate_model::{
     },
 };
 use quorate_ring::{
-    BucketPlacements, ClusterConfig, DEFAULT_PLACEMENT_NAME, NodeId, Phase, Placement, Ring,
+    BucketPlacements, ClusterConfig, DEFAULT_PLACEMENT_NAME, MemberId, Phase, Placement, Ring,
     RingEpoch,
 };
 use quorate_wire::{
@@ -463,7 +463,7 @@ impl Catalogue {
     /// If the name or a setting is invalid, the bucket exists, or there are too many buckets.
     pub fn create(
         &mut self,
-        author: NodeId,
+        author: MemberId,
         name: &str,
         options: &BucketOptions,
         ring: &Ring,
@@ -547,7 +547,7 @@ impl Catalogue {
     }
 
     /// Allocates a unique id for a bucket or an index.
-    fn new_bucket_or_index_id(&mut self, author: NodeId) -> u64 {
+    fn new_bucket_or_index_id(&mut self, author: MemberId) -> u64 {
         let creator = author.get() % BUCKET_CREATOR_IDS_MAX;
         let first = self.cluster_incarnation();
         let counter = self.id_counters.entry(creator).or_insert(first);
@@ -562,7 +562,7 @@ impl Catalogue {
     /// If the bucket does not exist or has counters, the index is invalid, or its name is taken.
     pub fn create_index(
         &mut self,
-        author: NodeId,
+        author: MemberId,
         name: &str,
         index: &IndexInfo,
     ) -> Result<BucketInfo, ErrorBody> {

@@ -7,7 +7,7 @@
 //!
 //! The server takes a node out of the second cluster, while the node is stopped.
 
-use quorate_ring::{ClusterConfig, ConfigVoter, NodeId, NodeUuid};
+use quorate_ring::{ClusterConfig, ConfigVoter, MemberId, NodeUuid};
 
 /// The kind of node that reports an earlier cluster, which determines how far the report is trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub enum EarlierClusterReporterKind {
 pub fn detect_double_bootstrap(
     config: &ClusterConfig,
     me: ConfigVoter,
-    caller: NodeId,
+    caller: MemberId,
     expected: NodeUuid,
 ) -> Option<EarlierClusterReporterKind> {
     // A sole member takes part in every change, so it cannot have missed that the caller has joined.
@@ -44,7 +44,7 @@ pub fn detect_double_bootstrap(
 pub fn is_config_from_other_bootstrap(
     ours: &ClusterConfig,
     newer: &ClusterConfig,
-    me: NodeId,
+    me: MemberId,
 ) -> bool {
     let names_me = |config: &ClusterConfig| {
         config.voter_data_dir_id(me).is_some_and(|uuid| uuid != NodeUuid::ANY)
@@ -58,12 +58,12 @@ mod tests {
         EarlierClusterReporterKind::{InitialMember, Outsider},
         *,
     };
-    use crate::fixtures::{node_id, shared_state};
+    use crate::fixtures::{member_id, shared_state};
 
     const LOST_DIRECTORY: NodeUuid = NodeUuid::new(99);
 
     fn voter(number: usize) -> ConfigVoter {
-        ConfigVoter { node: node_id(number), uuid: NodeUuid::new(number as u128) }
+        ConfigVoter { node: member_id(number), uuid: NodeUuid::new(number as u128) }
     }
 
     /// Returns a new cluster's configuration, with the data directories of the `named` members registered.
@@ -78,7 +78,7 @@ mod tests {
         let (one, two, all) =
             (bootstrapped(1, &[1]), bootstrapped(3, &[1, 2]), bootstrapped(3, &[1, 2, 3]));
         let rebuilt = two
-            .with_suspended_members(&[node_id(1)], String::new())
+            .with_suspended_members(&[member_id(1)], String::new())
             .with_data_dir_ids(&[voter(1)], String::new());
         for (case, config, caller, expected, witness) in [
             ("replaced", &one, 2, LOST_DIRECTORY, Some(Outsider)),
@@ -91,7 +91,7 @@ mod tests {
             ("called by a second cluster", &all, 2, LOST_DIRECTORY, None),
             ("caller missed a rebuild", &rebuilt, 3, LOST_DIRECTORY, None),
         ] {
-            let found = detect_double_bootstrap(config, voter(1), node_id(caller), expected);
+            let found = detect_double_bootstrap(config, voter(1), member_id(caller), expected);
             assert_eq!(found, witness, "{case}");
         }
     }

@@ -7,13 +7,13 @@
 //! dated with an epoch, and holds for as long as the node cannot have been in the ring since. If its
 //! directory is restored from a backup, it holds only data that it has already handed off.
 
-use quorate_ring::{ClusterConfig, NodeId, Ring, RingEpoch};
+use quorate_ring::{ClusterConfig, MemberId, Ring, RingEpoch};
 
 use super::{Cluster, is_ring_member};
 use crate::{effect::outbox::Outbox, message::ring_change::RingChangeProgress};
 
 /// True if a node that was outside the ring at `epoch` has certainly stayed outside up to `config`.
-fn has_stayed_outside(config: &ClusterConfig, node: NodeId, epoch: RingEpoch) -> bool {
+fn has_stayed_outside(config: &ClusterConfig, node: MemberId, epoch: RingEpoch) -> bool {
     let may_have_missed_a_change =
         epoch.get().saturating_add(1) < config.epoch.get() && epoch <= config.base_epoch;
     epoch <= config.epoch && !may_have_missed_a_change && !is_ring_member(config, node)
@@ -21,12 +21,12 @@ fn has_stayed_outside(config: &ClusterConfig, node: NodeId, epoch: RingEpoch) ->
 
 impl Cluster {
     /// True if `node` is outside the ring, and is known to hold no records or hints.
-    pub fn is_empty_nonmember(&self, node: NodeId) -> bool {
+    pub fn is_empty_nonmember(&self, node: MemberId) -> bool {
         self.empty_nonmembers.contains(&node)
     }
 
     /// Returns any node outside the ring that may still hold records or hints.
-    pub fn nonmember_with_data(&self) -> Option<NodeId> {
+    pub fn nonmember_with_data(&self) -> Option<MemberId> {
         let config = &self.config;
         let pending = self.pending_members.keys().copied();
         // An unadmitted node cannot report, and must not be able to block tombstone GC by asking to join.
@@ -41,7 +41,7 @@ impl Cluster {
     pub fn record_whether_empty(
         &mut self,
         out: &mut Outbox,
-        node: NodeId,
+        node: MemberId,
         report: &RingChangeProgress,
     ) {
         if report.epoch != self.config.epoch.get() || !self.is_known_node(node) {
@@ -59,7 +59,7 @@ impl Cluster {
 
     /// Merges the statement of a stored or received member list that `node` was empty at `epoch`. Returns
     /// true if that is news. For a running node, only its own reports count.
-    pub(super) fn merge_empty_nonmember(&mut self, node: NodeId, epoch: RingEpoch) -> bool {
+    pub(super) fn merge_empty_nonmember(&mut self, node: MemberId, epoch: RingEpoch) -> bool {
         node != self.me
             && self.is_known_node(node)
             && !self.is_confirmed_alive_by_gossip(node)

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_ring::{NodeId, Shard};
+use quorate_ring::{MemberId, Shard};
 use quorate_wire::{ConditionKind, NodeCondition};
 
 use super::{Cluster, is_ring_member, node_admission::JOINING_NODE_DOWN_AFTER};
@@ -16,7 +16,7 @@ const STORE_OPEN_ERROR_CHARS_MAX: usize = 2_000;
 
 impl Cluster {
     /// Records that a member's store cannot be opened. Such a member cannot respond to status requests.
-    pub fn record_unopenable_store(&mut self, node: NodeId, message: &str) {
+    pub fn record_unopenable_store(&mut self, node: MemberId, message: &str) {
         let printable = message.chars().filter(|char| !char.is_control());
         let reports = &mut self.health.unopenable_stores;
         reports.insert(node, (self.now.mono, printable.take(STORE_OPEN_ERROR_CHARS_MAX).collect()));
@@ -24,7 +24,7 @@ impl Cluster {
     }
 
     /// Returns the condition of a member that has recently reported that its store cannot be opened.
-    pub fn unopenable_store_condition(&self, node: NodeId) -> Option<NodeCondition> {
+    pub fn unopenable_store_condition(&self, node: MemberId) -> Option<NodeCondition> {
         let (at, message) = self.health.unopenable_stores.get(&node)?;
         (self.now.mono.since(*at) < STORE_OPEN_FAILURE_TTL)
             .then(|| NodeCondition::critical(ConditionKind::StoreUnopenable, message.clone()))
@@ -38,15 +38,15 @@ impl Cluster {
     }
 
     /// Returns the health condition of a running node that has left the ring, was removed, or is unadmitted.
-    pub fn non_member_health_condition(&self, node: NodeId) -> Option<NodeCondition> {
+    pub fn non_member_health_condition(&self, node: MemberId) -> Option<NodeCondition> {
         let is_unadmitted = self.is_unadmitted(node);
         if !is_unadmitted && !self.is_former_member(node) {
             return None;
         }
         let own = self.addresses.own_announced_member().filter(|own| own.id == node);
-        let name = own.map_or_else(|| self.node_name(node), |own| own.name.clone());
+        let name = own.map_or_else(|| self.member_name(node), |own| own.name.clone());
         let (name, shard) = Shard::split_member_name(&name);
-        let first = self.config.ring.member(NodeId::from_name(name));
+        let first = self.config.ring.member(MemberId::from_name(name));
         Some(if first.is_some() && shard != Shard::FIRST && !self.config.removed.contains(&node) {
             let (number, used) = (shard.get(), self.config.ring.shards());
             let message =
@@ -78,7 +78,7 @@ impl Cluster {
     }
 
     /// True if `node` is a former member, and its return is neither requested nor staged.
-    pub fn is_former_member(&self, node: NodeId) -> bool {
+    pub fn is_former_member(&self, node: MemberId) -> bool {
         let was_member = || self.config.member(node).is_some();
         let pending = self.pending_members.get(&node);
         !is_ring_member(&self.config, node)
@@ -88,14 +88,14 @@ impl Cluster {
 
     /// True if `node` is another node that has left the ring, and is down or has handed off all its data. An
     /// operator may stop such a node at any time, so reports neither wait for it nor warn about it.
-    pub fn has_departed(&self, node: NodeId) -> bool {
+    pub fn has_departed(&self, node: MemberId) -> bool {
         node != self.me
             && self.is_former_member(node)
             && (self.is_empty_nonmember(node) || !self.is_up(node))
     }
 
     /// Returns a node's most severe health condition that can stall a ring change.
-    pub fn ring_change_blocker(&self, node: NodeId) -> Option<ConditionKind> {
+    pub fn ring_change_blocker(&self, node: MemberId) -> Option<ConditionKind> {
         if node != self.me {
             return self.health.peer_blockers.get(&node).copied().filter(|_| self.is_up(node));
         }
@@ -106,7 +106,7 @@ impl Cluster {
     }
 
     /// Records the condition that blocks ring changes on a peer, from its progress report.
-    pub fn set_ring_change_blocker(&mut self, node: NodeId, blocker: Option<ConditionKind>) {
+    pub fn set_ring_change_blocker(&mut self, node: MemberId, blocker: Option<ConditionKind>) {
         match blocker.filter(|_| self.is_known_node(node)) {
             Some(kind) => self.health.peer_blockers.insert(node, kind),
             None => self.health.peer_blockers.remove(&node),
@@ -114,10 +114,10 @@ impl Cluster {
     }
 
     /// Lists nodes for an error message, as in "n2, n3 (the disk hangs)".
-    pub fn format_nodes_with_health(&self, nodes: impl IntoIterator<Item = NodeId>) -> String {
+    pub fn format_nodes_with_health(&self, nodes: impl IntoIterator<Item = MemberId>) -> String {
         let describe = |node| match self.ring_change_blocker(node) {
-            Some(kind) => format!("{} ({})", self.node_name(node), kind.summary()),
-            None => self.node_name(node),
+            Some(kind) => format!("{} ({})", self.member_name(node), kind.summary()),
+            None => self.member_name(node),
         };
         let mut names: Vec<_> = nodes.into_iter().map(describe).collect();
         names.sort_unstable();
@@ -126,7 +126,7 @@ impl Cluster {
 
     /// Records a join request from `node`, if the last ring change removed it as dead. After the next ring
     /// change, such a node is tracked as a pending member instead.
-    pub(super) fn record_removed_node_join_request(&mut self, node: NodeId) {
+    pub(super) fn record_removed_node_join_request(&mut self, node: MemberId) {
         let last_seen = &mut self.health.removed_last_seen;
         last_seen.insert(node, self.now.mono);
         last_seen.retain(|node, _| self.config.dead.contains(node));

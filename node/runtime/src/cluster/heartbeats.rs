@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use litemap::LiteMap;
 use quorate_gossip::{Gossip, Instant, MemberState};
-use quorate_ring::{NodeId, check_address};
+use quorate_ring::{MemberId, check_address};
 
 use crate::{
     effect::{internal_message::InternalEvent, observability_event::Event, outbox::Outbox},
@@ -112,7 +112,7 @@ impl PeerHeartbeatState {
     fn begin_heartbeat_interval(
         &mut self,
         out: &mut Outbox,
-        node: NodeId,
+        node: MemberId,
         gossip: &Gossip,
         is_large: bool,
     ) -> bool {
@@ -134,7 +134,7 @@ impl PeerHeartbeatState {
         is_watched
     }
 
-    fn mark_reachable(&mut self, out: &mut Outbox, node: NodeId) {
+    fn mark_reachable(&mut self, out: &mut Outbox, node: MemberId) {
         if self.is_unreachable() {
             out.emit_event(Event::PeerReachable { node });
             out.emit_internal_event(InternalEvent::PeerReachable(node));
@@ -144,7 +144,7 @@ impl PeerHeartbeatState {
     }
 
     /// Counts a sent heartbeat as missed until the peer responds.
-    fn count_sent_heartbeat(&mut self, out: &mut Outbox, node: NodeId) {
+    fn count_sent_heartbeat(&mut self, out: &mut Outbox, node: MemberId) {
         if std::mem::take(&mut self.is_presumed_down) {
             // From now on, only a response makes the peer reachable again; gossip does not.
             self.missed = MISSED_HEARTBEATS_MAX;
@@ -183,7 +183,7 @@ impl PeerHeartbeatState {
 /// The heartbeats to all peers.
 #[derive(Debug)]
 pub struct Heartbeats {
-    peers: LiteMap<NodeId, PeerHeartbeatState>,
+    peers: LiteMap<MemberId, PeerHeartbeatState>,
     /// A heartbeat's id is this random number plus the monotonic time in milliseconds. So the id in a
     /// response gives the heartbeat's age, and responses to an earlier process do not look recent.
     first_id: u64,
@@ -197,7 +197,7 @@ pub struct Heartbeats {
     /// This node's current HTTP and Redis addresses.
     own_addresses: ClientAddresses,
     /// The peers' HTTP and Redis addresses, from their latest heartbeat or response.
-    addresses: LiteMap<NodeId, ClientAddresses>,
+    addresses: LiteMap<MemberId, ClientAddresses>,
 }
 
 impl Heartbeats {
@@ -217,18 +217,18 @@ impl Heartbeats {
     }
 
     /// False if the peer has stopped responding to this node.
-    pub(crate) fn is_peer_reachable(&self, node: NodeId) -> bool {
+    pub(crate) fn is_peer_reachable(&self, node: MemberId) -> bool {
         self.peers.get(&node).is_none_or(|peer| !peer.is_unreachable())
     }
 
     /// Sends a peer an extra heartbeat, which does not count as missed.
-    pub fn probe(&self, out: &mut Outbox, now: Instant, node: NodeId) {
+    pub fn probe(&self, out: &mut Outbox, now: Instant, node: MemberId) {
         let (id, addresses) = (self.heartbeat_id_at(now), self.own_addresses.clone());
         out.send(node, TrafficClass::Gossip, Message::Heartbeat { id, addresses });
     }
 
     /// True if a message from the peer has arrived after `since`.
-    pub fn has_heard_since(&self, node: NodeId, since: Instant) -> bool {
+    pub fn has_heard_since(&self, node: MemberId, since: Instant) -> bool {
         self.peers.get(&node).is_some_and(|peer| Some(since) < peer.heard_at)
     }
 
@@ -262,7 +262,7 @@ impl Heartbeats {
     /// the last such suspicion `was_refuted`, peers whose clocks keep gaining are ignored.
     pub(crate) fn detect_suspend(
         &mut self,
-        from: NodeId,
+        from: MemberId,
         id: RpcId,
         now: Instant,
         was_refuted: bool,
@@ -318,13 +318,13 @@ impl Heartbeats {
     }
 
     /// Returns a peer's Redis address. `None` if the peer has none or is unreachable.
-    pub fn redis_address_of(&self, node: NodeId) -> Option<&str> {
+    pub fn redis_address_of(&self, node: MemberId) -> Option<&str> {
         let address = self.addresses.get(&node)?.get(&ClientProtocol::Redis)?;
         self.is_peer_reachable(node).then_some(address.as_str())
     }
 
     /// Returns a peer's HTTP address, even if the peer is unreachable: a client may still reach it.
-    pub fn http_address_of(&self, node: NodeId) -> Option<&str> {
+    pub fn http_address_of(&self, node: MemberId) -> Option<&str> {
         let address = self.addresses.get(&node)?.get(&ClientProtocol::Http)?;
         Some(address.as_str())
     }
@@ -345,7 +345,7 @@ impl Heartbeats {
         &mut self,
         out: &mut Outbox,
         now: Instant,
-        peers: &[NodeId],
+        peers: &[MemberId],
         gossip: &Gossip,
         is_large: bool,
     ) {
@@ -388,9 +388,9 @@ impl Heartbeats {
         self.next_timeout = if awaits { now + RESEND_INTERVAL } else { self.next_round };
     }
 
-    fn on_neighbour_lost(&mut self, me: NodeId, gossip: &Gossip, is_large: bool) {
+    fn on_neighbour_lost(&mut self, me: MemberId, gossip: &Gossip, is_large: bool) {
         // A network partition never separates siblings.
-        let is_remote = |node: NodeId| !node.shares_machine_with(me);
+        let is_remote = |node: MemberId| !node.shares_node_with(me);
         let neighbours =
             self.peers.iter().filter(|(node, _)| gossip.is_neighbour(**node) && is_remote(**node));
         let lost = neighbours.clone().filter(|(_, peer)| peer.is_unreachable()).count();
@@ -408,16 +408,16 @@ impl Heartbeats {
     }
 
     /// Adds new peers, removes former ones, and extends the heartbeats to peers that requests have used.
-    fn update_peers(&mut self, out: &mut Outbox, peers: &[NodeId], is_large: bool) {
+    fn update_peers(&mut self, out: &mut Outbox, peers: &[MemberId], is_large: bool) {
         let new = PeerHeartbeatState { is_due: !is_large, ..PeerHeartbeatState::default() };
-        let known = |node: &NodeId| (*node, self.peers.get(node).copied().unwrap_or(new));
+        let known = |node: &MemberId| (*node, self.peers.get(node).copied().unwrap_or(new));
         self.peers = peers.iter().map(known).collect();
         self.addresses.retain(|node, _| self.peers.contains_key(node));
         self.watch(out.take_recently_used_peers());
     }
 
     /// Sends these peers regular heartbeats for the next few intervals.
-    pub(crate) fn watch(&mut self, peers: impl IntoIterator<Item = NodeId>) {
+    pub(crate) fn watch(&mut self, peers: impl IntoIterator<Item = MemberId>) {
         for node in peers {
             if let Some(peer) = self.peers.get_mut(&node) {
                 peer.rounds_left = peer.rounds_left.max(HEARTBEATS_AFTER_LAST_REQUEST);
@@ -430,7 +430,13 @@ impl Heartbeats {
         clippy::wildcard_enum_match_arm,
         reason = "other messages show only that the peer can send"
     )]
-    pub fn on_message(&mut self, out: &mut Outbox, now: Instant, from: NodeId, message: &Message) {
+    pub fn on_message(
+        &mut self,
+        out: &mut Outbox,
+        now: Instant,
+        from: MemberId,
+        message: &Message,
+    ) {
         let id = self.heartbeat_id_at(now);
         if let Message::Heartbeat { addresses, .. } | Message::HeartbeatResponse { addresses, .. } =
             message
@@ -513,7 +519,7 @@ impl Heartbeats {
     }
 
     /// For tests: treats a peer as if it had missed too many heartbeats.
-    pub fn mark_unreachable(&mut self, node: NodeId) {
+    pub fn mark_unreachable(&mut self, node: MemberId) {
         self.peers.entry(node).or_default().missed = MISSED_HEARTBEATS_MAX + 1;
     }
 }
@@ -524,7 +530,7 @@ mod tests {
     use quorate_ring::NodeUuid;
 
     use super::*;
-    use crate::fixtures::{node_id, sent_messages};
+    use crate::fixtures::{member_id, sent_messages};
 
     fn heartbeat_id(message: &Message) -> RpcId {
         let Message::Heartbeat { id, .. } = message else {
@@ -543,7 +549,7 @@ mod tests {
         fn new() -> Self {
             Self {
                 heartbeats: Heartbeats::new(7 << 40, Instant::START),
-                out: Outbox::new(node_id(1), 1),
+                out: Outbox::new(member_id(1), 1),
                 now: Instant::START,
             }
         }
@@ -552,18 +558,24 @@ mod tests {
         fn run_timeout(&mut self, late_ms: u64) -> Option<RpcId> {
             self.now = self.heartbeats.next_timeout() + Duration::from_millis(late_ms);
             let process_id = (NodeUuid::ANY, 1);
-            let gossip =
-                Gossip::new(Config::for_lan(), node_id(1), process_id, [node_id(2)], 1, self.now);
-            self.heartbeats.on_timeout(&mut self.out, self.now, &[node_id(2)], &gossip, false);
+            let gossip = Gossip::new(
+                Config::for_lan(),
+                member_id(1),
+                process_id,
+                [member_id(2)],
+                1,
+                self.now,
+            );
+            self.heartbeats.on_timeout(&mut self.out, self.now, &[member_id(2)], &gossip, false);
             sent_messages(&mut self.out).pop().map(|(_, message)| heartbeat_id(&message))
         }
 
         fn receive(&mut self, message: &Message) {
-            self.heartbeats.on_message(&mut self.out, self.now, node_id(2), message);
+            self.heartbeats.on_message(&mut self.out, self.now, member_id(2), message);
         }
 
         fn reaches(&self) -> bool {
-            self.heartbeats.is_peer_reachable(node_id(2))
+            self.heartbeats.is_peer_reachable(member_id(2))
         }
     }
 
@@ -599,10 +611,10 @@ mod tests {
                 address.map(str::to_owned),
             );
             test.receive(&peer.build_response(id, 1));
-            assert_eq!(test.heartbeats.redis_address_of(node_id(2)), address);
+            assert_eq!(test.heartbeats.redis_address_of(member_id(2)), address);
         }
-        test.heartbeats.mark_unreachable(node_id(2));
-        assert_eq!(test.heartbeats.redis_address_of(node_id(2)), None);
+        test.heartbeats.mark_unreachable(member_id(2));
+        assert_eq!(test.heartbeats.redis_address_of(member_id(2)), None);
     }
 
     #[test]
@@ -650,7 +662,7 @@ mod tests {
             if let Some(rtt_ms) = rtt_ms {
                 test.receive(&response(RpcId(test.heartbeats.first_id + at_ms - rtt_ms)));
             }
-            test.heartbeats.detect_suspend(node_id(2), RpcId(id), test.now, was_refuted)
+            test.heartbeats.detect_suspend(member_id(2), RpcId(id), test.now, was_refuted)
         };
         heartbeats.iter().filter(suggests_suspend).count()
     }
@@ -697,12 +709,12 @@ mod tests {
 
     #[test]
     fn large_cluster_samples_every_peer_clock_repeatedly() {
-        let peers: Vec<NodeId> = (2..40).map(node_id).collect();
+        let peers: Vec<MemberId> = (2..40).map(member_id).collect();
         let mut test = Harness::new();
         let process_id = (NodeUuid::ANY, 1);
         let gossip =
-            Gossip::new(Config::for_lan(), node_id(1), process_id, peers.clone(), 1, test.now);
-        let mut sent_counts = LiteMap::<NodeId, usize>::new();
+            Gossip::new(Config::for_lan(), member_id(1), process_id, peers.clone(), 1, test.now);
+        let mut sent_counts = LiteMap::<MemberId, usize>::new();
         let end =
             test.now + Duration::from_secs(2 * INTERVALS_PER_CLOCK_SAMPLE * peers.len() as u64);
         while test.heartbeats.next_timeout() < end {

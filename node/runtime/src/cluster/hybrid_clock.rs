@@ -32,7 +32,7 @@ use quorate_model::{
     storage::{IoId, Table, UnreadableError, Write, metadata_framing},
     versions::HlcTimestamp,
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_wire::{ErrorBody, Limit};
 
 use crate::effect::node_io::ClockReading;
@@ -109,15 +109,15 @@ pub const fn explain_clock_rejection(limit: Limit) -> Option<&'static str> {
 #[derive(Debug)]
 pub struct HybridClock {
     /// The last known wall clock of each peer, minus this node's monotonic clock, in milliseconds.
-    peer_offsets: LiteMap<NodeId, i64>,
+    peer_offsets: LiteMap<MemberId, i64>,
     /// When each peer's clock was last sampled, in milliseconds of this node's monotonic clock.
-    sampled_at: LiteMap<NodeId, i64>,
+    sampled_at: LiteMap<MemberId, i64>,
     /// The values of `peer_offsets` in ascending order. Kept sorted, because every request needs the time.
     offsets: Vec<i64>,
     /// The other members of the ring.
-    members: Vec<NodeId>,
+    members: Vec<MemberId>,
     /// The other members of this node's site. Empty unless the site can operate alone.
-    site_members: Vec<NodeId>,
+    site_members: Vec<MemberId>,
     /// The values of `peer_offsets` for `site_members`, in ascending order.
     site_offsets: Vec<i64>,
     /// How many of `members` have not reported their clock.
@@ -258,7 +258,7 @@ impl HybridClock {
     /// Network delay can make a clock seem behind, but never ahead, so the highest of similar samples is the
     /// best. A lower sample reduces the estimate by at most 1 ms per second since the previous sample, which
     /// covers any real clock drift.
-    pub fn record_peer_clock(&mut self, peer: NodeId, wall_ms: u64, now: ClockReading) {
+    pub fn record_peer_clock(&mut self, peer: MemberId, wall_ms: u64, now: ClockReading) {
         let read = offset_from_monotonic(wall_ms, now);
         let old = self.peer_offsets.get(&peer).copied();
         let is_delayed = |known: &i64| read < *known && *known - read < NETWORK_DELAY_MAX_MS;
@@ -283,7 +283,7 @@ impl HybridClock {
     /// contradict it. Recording it would make a busy node's clock seem ahead of all its peers.
     pub(crate) fn is_sample_merely_slow(
         &self,
-        peer: NodeId,
+        peer: MemberId,
         wall_ms: u64,
         rtt_ms: u64,
         now: ClockReading,
@@ -301,26 +301,26 @@ impl HybridClock {
         self.site_offsets
             .extend(self.site_members.iter().filter_map(|peer| self.peer_offsets.get(peer)));
         self.site_offsets.sort_unstable();
-        let is_unreported = |member: &&NodeId| !self.peer_offsets.contains_key(member);
+        let is_unreported = |member: &&MemberId| !self.peer_offsets.contains_key(member);
         self.unreported = self.members.iter().filter(is_unreported).count();
     }
 
     /// Sets the other members of the ring. A majority of clocks is counted among all of them,
     /// including those that have not reported their time yet.
-    pub(crate) fn set_ring_members(&mut self, members: Vec<NodeId>) {
+    pub(crate) fn set_ring_members(&mut self, members: Vec<MemberId>) {
         self.members = members;
         self.rebuild_sorted_peer_offsets();
     }
 
     /// Sets the other members of this node's site. A majority of the site's clocks confirms the time when no
     /// cluster-wide majority agrees.
-    pub(crate) fn set_site_members(&mut self, members: Vec<NodeId>) {
+    pub(crate) fn set_site_members(&mut self, members: Vec<MemberId>) {
         self.site_members = members;
         self.rebuild_sorted_peer_offsets();
     }
 
     /// Forgets the clocks of nodes that are no longer peers.
-    pub(crate) fn retain_peer_clocks(&mut self, is_peer: impl Fn(NodeId) -> bool) {
+    pub(crate) fn retain_peer_clocks(&mut self, is_peer: impl Fn(MemberId) -> bool) {
         self.peer_offsets.retain(|peer, _| is_peer(*peer));
         if self.peer_offsets.len() < self.offsets.len() {
             self.sampled_at.retain(|peer, _| is_peer(*peer));
@@ -339,7 +339,7 @@ impl HybridClock {
     }
 
     /// Like [`own_clock_lead_ms`](Self::own_clock_lead_ms), for the last sample of a peer's clock, if any.
-    pub fn peer_clock_lead_ms(&self, peer: NodeId, now: ClockReading) -> Option<i64> {
+    pub fn peer_clock_lead_ms(&self, peer: MemberId, now: ClockReading) -> Option<i64> {
         Some(self.peer_offsets.get(&peer)?.saturating_sub(self.median_clock_offset(now)))
     }
 

@@ -7,7 +7,7 @@ use quorate_model::{
     storage::{BucketId, RecordKey},
     versions::mode,
 };
-use quorate_ring::{KeyOwnersInSite, NodeId, Partition, Ring, Token};
+use quorate_ring::{KeyOwnersInSite, MemberId, Partition, Ring, Token};
 use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, GetReply, Sites};
 
 use super::{Cluster, buckets::Bucket};
@@ -28,14 +28,14 @@ pub struct Zone<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuorumSiteScope {
     /// The node that received the client's request. The site that serves its clients is always included.
-    pub entry_node: NodeId,
+    pub entry_node: MemberId,
     /// The number of sites required. If the bucket has fewer, all of them are required.
     pub count: u8,
 }
 
 impl QuorumSiteScope {
     /// Returns the scope of the one site that serves the clients of `entry_node`.
-    pub const fn client_site_only(entry_node: NodeId) -> Self {
+    pub const fn client_site_only(entry_node: MemberId) -> Self {
         Self { entry_node, count: 1 }
     }
 
@@ -58,7 +58,7 @@ impl QuorumSiteScope {
 
 impl Cluster {
     /// Returns the key's owners in all sites, in the ring that serves reads. Empty if its bucket is unknown.
-    pub fn owners(&self, record_key: &RecordKey) -> Vec<NodeId> {
+    pub fn owners(&self, record_key: &RecordKey) -> Vec<MemberId> {
         self.owners_in_ring(&self.ring, record_key).flat_map(|site| site.nodes).copied().collect()
     }
 
@@ -70,7 +70,7 @@ impl Cluster {
 
     /// During a ring change, returns the key's owners in the ring that does not serve reads; a
     /// write needs their quorum as well. Empty if no ring change moves the key.
-    pub fn extra_write_ring_owners(&self, record_key: &RecordKey) -> Vec<NodeId> {
+    pub fn extra_write_ring_owners(&self, record_key: &RecordKey) -> Vec<MemberId> {
         let sites = self
             .extra_write_ring(record_key)
             .into_iter()
@@ -79,7 +79,7 @@ impl Cluster {
     }
 
     /// Returns the key's owners in all sites and in both rings, each once.
-    pub fn owners_in_both_rings(&self, record_key: &RecordKey) -> Vec<NodeId> {
+    pub fn owners_in_both_rings(&self, record_key: &RecordKey) -> Vec<MemberId> {
         let mut owners = self.owners(record_key);
         let mut others = self.extra_write_ring_owners(record_key);
         others.retain(|node| !owners.contains(node));
@@ -131,7 +131,7 @@ impl Cluster {
     }
 
     /// Returns the site that has a majority of these owners. `None` if none has, or the ring has one site.
-    pub fn site_with_owner_majority(&self, owners: &[NodeId]) -> Option<&str> {
+    pub fn site_with_owner_majority(&self, owners: &[MemberId]) -> Option<&str> {
         if !self.has_several_sites() {
             return None;
         }
@@ -144,7 +144,7 @@ impl Cluster {
     pub fn has_quorum_for_most_keys(
         &self,
         bucket: &Bucket,
-        usable: impl Fn(NodeId) -> bool,
+        usable: impl Fn(MemberId) -> bool,
     ) -> bool {
         let partitions = self.ring.partitions();
         let has_quorum = |at: &u32| {
@@ -222,7 +222,7 @@ impl Cluster {
         &self,
         record_key: &RecordKey,
         includes_site: impl Fn(&str) -> bool,
-    ) -> Vec<NodeId> {
+    ) -> Vec<MemberId> {
         let mut fallbacks = Vec::new();
         let holders = self.owners_in_both_rings(record_key);
         for ring in [&*self.ring].into_iter().chain(self.extra_write_ring(record_key)) {
@@ -231,8 +231,7 @@ impl Cluster {
                 self.owners_in_ring(ring, record_key).filter(|owners| includes_site(owners.site))
             {
                 for node in ring.fallbacks_in_site(partition, owners).take(FALLBACKS_MAX) {
-                    if !holders.iter().chain(&fallbacks).any(|used| used.shares_machine_with(node))
-                    {
+                    if !holders.iter().chain(&fallbacks).any(|used| used.shares_node_with(node)) {
                         fallbacks.push(node);
                     }
                 }
@@ -244,12 +243,12 @@ impl Cluster {
     /// Returns the key's fallbacks in all sites, and its owners, which may have been fallbacks in an earlier
     /// ring. So may their siblings, if that ring had another number of shards. Omits the members that were
     /// declared dead.
-    pub fn possible_hint_holders(&self, record_key: &RecordKey) -> Vec<NodeId> {
+    pub fn possible_hint_holders(&self, record_key: &RecordKey) -> Vec<MemberId> {
         let mut nodes = self.fallbacks_in_sites(record_key, |_| true);
         nodes.extend(self.owners_in_both_rings(record_key));
         for ring in [&self.ring].into_iter().chain(&self.second_ring) {
             for id in ring.members().iter().map(|member| member.id) {
-                if nodes.iter().any(|node| node.shares_machine_with(id)) && !nodes.contains(&id) {
+                if nodes.iter().any(|node| node.shares_node_with(id)) && !nodes.contains(&id) {
                     nodes.push(id);
                 }
             }
@@ -259,13 +258,21 @@ impl Cluster {
     }
 
     /// Returns the key's fallbacks in the site of `owner`. A hint never leaves its owner's site.
-    pub fn fallbacks_in_owner_site(&self, record_key: &RecordKey, owner: NodeId) -> Vec<NodeId> {
+    pub fn fallbacks_in_owner_site(
+        &self,
+        record_key: &RecordKey,
+        owner: MemberId,
+    ) -> Vec<MemberId> {
         self.fallbacks_in_sites(record_key, |site| site == self.site_of(owner))
     }
 
     /// Returns the key's reachable fallbacks in the sites of `owners`, in the order in which reads and writes
     /// use them. Zones with fewer copies of the key come first.
-    pub fn reachable_fallbacks(&self, record_key: &RecordKey, owners: &[NodeId]) -> Vec<NodeId> {
+    pub fn reachable_fallbacks(
+        &self,
+        record_key: &RecordKey,
+        owners: &[MemberId],
+    ) -> Vec<MemberId> {
         let mut all = self.fallbacks_in_sites(record_key, |site| {
             owners.iter().any(|owner| self.site_of(*owner) == site)
         });
@@ -285,7 +292,7 @@ impl Cluster {
     }
 
     /// Returns the zone of a member of either ring.
-    pub fn zone_of(&self, node: NodeId) -> Zone<'_> {
+    pub fn zone_of(&self, node: MemberId) -> Zone<'_> {
         Zone {
             site: self.site_of(node),
             name: self.config.member(node).map(|member| member.zone.as_str()),
@@ -298,7 +305,7 @@ impl Cluster {
     }
 
     /// True if `node` owns the key, in the old or the new ring during a ring change.
-    pub fn is_owned_by(&self, node: NodeId, record_key: &RecordKey) -> bool {
+    pub fn is_owned_by(&self, node: MemberId, record_key: &RecordKey) -> bool {
         let owns =
             |ring| self.owners_in_ring(ring, record_key).any(|site| site.nodes.contains(&node));
         owns(&self.ring) || self.extra_write_ring(record_key).is_some_and(owns)

@@ -14,7 +14,7 @@ use litemap::LiteMap;
 use quorate_gossip::MemberState;
 use quorate_model::{format_gate, storage::Write};
 use quorate_ring::{
-    ClusterConfig, MEMBERS_MAX, Member, NodeId, Ring, RingEpoch, Shard, check_address,
+    ClusterConfig, MEMBERS_MAX, Member, MemberId, Ring, RingEpoch, Shard, check_address,
 };
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 
@@ -165,7 +165,7 @@ impl Cluster {
     }
 
     /// Records [`MemberRecord::states_default_weight`] from the join request of a pending member.
-    pub fn record_stated_weight(&mut self, out: &mut Outbox, node: NodeId, is_stated: bool) {
+    pub fn record_stated_weight(&mut self, out: &mut Outbox, node: MemberId, is_stated: bool) {
         if format_gate::STATED_DEFAULT_WEIGHT.is_enabled_at_version(self.cluster_format_version())
             && let Some(pending) = self.pending_members.get_mut(&node)
             && pending.states_default_weight != is_stated
@@ -215,7 +215,12 @@ impl Cluster {
 
     /// Replaces an address that another process of the member has announced, such as a clone that is gone.
     /// The member cannot do that itself: no message reaches it, so it never learns of the wrong address.
-    pub fn override_cloned_node_address(&mut self, out: &mut Outbox, node: NodeId, address: &str) {
+    pub fn override_cloned_node_address(
+        &mut self,
+        out: &mut Outbox,
+        node: MemberId,
+        address: &str,
+    ) {
         let version = self.addresses.address_version(node);
         if version != 0
             && self.addresses.announced_address(node) != Some(address)
@@ -262,7 +267,7 @@ impl Cluster {
     pub(crate) fn update_member_address(
         &mut self,
         out: &mut Outbox,
-        node: NodeId,
+        node: MemberId,
         address: &str,
         version: u64,
     ) -> bool {
@@ -291,7 +296,7 @@ impl Cluster {
     pub(crate) fn set_bootstrap_peer_address(
         &mut self,
         out: &mut Outbox,
-        node: NodeId,
+        node: MemberId,
         address: &str,
     ) {
         let config = Arc::clone(&self.config);
@@ -303,7 +308,7 @@ impl Cluster {
     }
 
     /// True if gossip has evidence that the node has run, and does not consider it down.
-    pub fn is_confirmed_alive_by_gossip(&self, node: NodeId) -> bool {
+    pub fn is_confirmed_alive_by_gossip(&self, node: MemberId) -> bool {
         let row = self.gossip.latest_member_update(node);
         row.is_some_and(|(row, _)| row.state != MemberState::Down && row.incarnation != 0)
     }
@@ -313,7 +318,7 @@ impl Cluster {
         let now = self.now.mono;
         let after = self.limits.pending_member_ttl;
         self.addresses.expire_removal_records(now, after);
-        let all: Vec<NodeId> = self.pending_members.keys().copied().collect();
+        let all: Vec<MemberId> = self.pending_members.keys().copied().collect();
         let mut expired = Vec::new();
         for node in all {
             let is_alive = self.is_confirmed_alive_by_gossip(node) || node == self.me;
@@ -334,7 +339,7 @@ impl Cluster {
     }
 
     /// Disconnects from a node and forgets it. If it restarts, the lack of contact makes it request to join.
-    fn disconnect_and_forget(&mut self, out: &mut Outbox, node: NodeId) {
+    fn disconnect_and_forget(&mut self, out: &mut Outbox, node: MemberId) {
         self.gossip.remove_member(node);
         self.addresses.mark_peer_aware_of_address(node);
         self.empty_nonmembers.remove(&node);
@@ -372,7 +377,7 @@ impl Cluster {
     /// Handles an operator's request to forget a node outside the ring with all its shards, or a single
     /// further shard. Fails while one of them is up.
     pub fn forget_node(&mut self, out: &mut Outbox, name: &str) -> Result<(), ErrorBody> {
-        let id = NodeId::from_name(name);
+        let id = MemberId::from_name(name);
         let mut shards: Vec<PendingMember> = self.pending_shards_of(id).cloned().collect();
         shards.retain(|shard| shard.member.id == id || shard.member.node_name() == name);
         let mut ids = shards.iter().map(|shard| shard.member.id).chain([id]);
@@ -396,9 +401,9 @@ impl Cluster {
     }
 
     /// Returns the pending members that are on the same machine as `node`.
-    fn pending_shards_of(&self, node: NodeId) -> impl Iterator<Item = &PendingMember> {
+    fn pending_shards_of(&self, node: MemberId) -> impl Iterator<Item = &PendingMember> {
         let all = self.pending_members.values();
-        all.filter(move |pending| pending.member.id.shares_machine_with(node))
+        all.filter(move |pending| pending.member.id.shares_node_with(node))
     }
 
     /// Merges a peer's encoded member list into this node's.
@@ -549,7 +554,7 @@ impl Cluster {
     }
 
     /// Returns all other nodes of the cluster, whether they are in the ring or not.
-    pub fn all_peers(&self) -> Vec<NodeId> {
+    pub fn all_peers(&self) -> Vec<MemberId> {
         let mut peers = self.config.members_of_either_ring();
         peers.extend(self.pending_members.keys().copied());
         peers.retain(|node| *node != self.me);
@@ -557,7 +562,7 @@ impl Cluster {
     }
 
     /// Sends the list of known nodes to some peers.
-    pub fn send_member_list(&self, out: &mut Outbox, peers: &[NodeId]) {
+    pub fn send_member_list(&self, out: &mut Outbox, peers: &[MemberId]) {
         let known = self.member_records(&self.config);
         if known.is_empty() {
             return;
@@ -594,7 +599,7 @@ impl Cluster {
     /// the ring and whether they are empty, changed addresses, and nodes that an operator has removed.
     fn member_records(&self, after: &ClusterConfig) -> Vec<MemberRecord> {
         let now = self.now.mono;
-        let mut all: LiteMap<NodeId, MemberRecord> = LiteMap::new();
+        let mut all: LiteMap<MemberId, MemberRecord> = LiteMap::new();
         for forgotten in self.addresses.removed_nodes() {
             let record = MemberRecord {
                 version: forgotten.version,
@@ -604,7 +609,7 @@ impl Cluster {
             };
             all.insert(forgotten.member.id, record);
         }
-        let is_listed = |id: &NodeId| after.member(*id).is_some() && !after.dead.contains(id);
+        let is_listed = |id: &MemberId| after.member(*id).is_some() && !after.dead.contains(id);
         let before = (after.epoch != self.config.epoch).then_some(&self.config);
         let survivors =
             before.into_iter().flat_map(|before| members_not_declared_dead(before, &after.dead));
@@ -643,7 +648,7 @@ impl Cluster {
 
     /// Marks the records of the nodes that are known to be empty. A node that the last ring change removed is
     /// still listed in the configuration, so it may have no record yet.
-    fn mark_empty_nonmembers(&self, records: &mut LiteMap<NodeId, MemberRecord>) {
+    fn mark_empty_nonmembers(&self, records: &mut LiteMap<MemberId, MemberRecord>) {
         for node in &self.empty_nonmembers {
             if let Some(member) = self.config.member(*node)
                 && !self.config.dead.contains(node)
@@ -662,7 +667,7 @@ impl Cluster {
 /// those in `dead`, which a later configuration declares dead.
 fn members_not_declared_dead<'a>(
     config: &'a ClusterConfig,
-    dead: &[NodeId],
+    dead: &[MemberId],
 ) -> impl Iterator<Item = &'a Member> {
     let old = config.old_ring.iter().flat_map(Ring::members);
     let all = config.ring.members().iter().chain(old);

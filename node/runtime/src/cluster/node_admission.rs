@@ -14,7 +14,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use quorate_model::transfer_time_share::TransferShare;
-use quorate_ring::{NodeId, StagedChanges};
+use quorate_ring::{MemberId, StagedChanges};
 use quorate_wire::{ErrorBody, Limit};
 
 use crate::{
@@ -29,22 +29,22 @@ pub(super) const JOINING_NODE_DOWN_AFTER: Duration = Duration::from_mins(1);
 
 impl Cluster {
     /// True if only join requests are accepted from `node`, which may be this node itself.
-    pub fn is_unadmitted(&self, node: NodeId) -> bool {
+    pub fn is_unadmitted(&self, node: MemberId) -> bool {
         self.unadmitted.contains(&node)
     }
 
     /// True if `peer` is retired.
-    pub fn is_retired(&self, peer: NodeId) -> bool {
+    pub fn is_retired(&self, peer: MemberId) -> bool {
         self.is_empty_nonmember(peer) && self.retires_once_empty(peer)
     }
 
     /// True if `peer` has departed, or is retired although it has asked to join again.
-    pub fn is_out_of_service(&self, peer: NodeId) -> bool {
+    pub fn is_out_of_service(&self, peer: MemberId) -> bool {
         self.has_departed(peer) || peer != self.me && self.is_retired(peer)
     }
 
     /// True if `node` is admitted, but no shard of its machine is in the ring or staged to join it.
-    pub fn retires_once_empty(&self, node: NodeId) -> bool {
+    pub fn retires_once_empty(&self, node: MemberId) -> bool {
         let config = &self.config;
         if is_ring_member(config, node) || self.is_unadmitted(node) {
             return false;
@@ -52,12 +52,12 @@ impl Cluster {
         let members = config.members_of_either_ring().into_iter();
         let members = members.filter(|member| is_ring_member(config, *member));
         let mut needed = members.chain(self.staged_joins.iter().copied());
-        !needed.any(|member| member.shares_machine_with(node))
+        !needed.any(|member| member.shares_node_with(node))
     }
 
     /// Returns as much of a peer's message as its sender is trusted with. A retired node can neither read nor
     /// change records or the configuration, and cannot regain trust by claiming to hold data again.
-    pub fn trusted_part(&self, from: NodeId, mut message: Message) -> Option<Message> {
+    pub fn trusted_part(&self, from: MemberId, mut message: Message) -> Option<Message> {
         if !self.is_retired(from) {
             return Some(message);
         }
@@ -93,7 +93,7 @@ impl Cluster {
     }
 
     /// True if a node outside the ring has recently sent a join request. Gossip does not probe such nodes.
-    pub fn recently_asked_to_join(&self, node: NodeId) -> bool {
+    pub fn recently_asked_to_join(&self, node: MemberId) -> bool {
         let pending = self.pending_members.get(&node);
         pending.is_some_and(|pending| {
             pending.last_seen.elapsed(self.now.mono) < JOINING_NODE_DOWN_AFTER
@@ -105,12 +105,12 @@ impl Cluster {
         if !self.is_unadmitted(self.me) {
             return Ok(());
         }
-        let name = self.node_name(self.me);
+        let name = self.member_name(self.me);
         let message = format!("{name} has not been admitted to the cluster");
         Err(ErrorBody::overloaded(Limit::Draining, message).not_applied().with_advice(&format!(
             "Try another node, \
              or run quorate ring stage join {}",
-            self.machine_name(self.me)
+            self.node_name(self.me)
         )))
     }
 
@@ -123,7 +123,7 @@ impl Cluster {
 
     /// Recomputes the unadmitted nodes, and connects to or disconnects from each node whose status changed.
     pub(super) fn recompute_unadmitted_nodes(&mut self, out: &mut Outbox) {
-        let mut unadmitted: BTreeSet<NodeId> = self.config.removed.iter().copied().collect();
+        let mut unadmitted: BTreeSet<MemberId> = self.config.removed.iter().copied().collect();
         for (&node, pending) in &self.pending_members {
             if !pending.applicant || self.config.member(node).is_some() {
                 continue;

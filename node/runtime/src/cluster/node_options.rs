@@ -8,13 +8,13 @@ use quorate_model::{
     storage::{cluster_state::StoredClusterState, data_dir_identity::Identity},
     versions::ContextMacKey,
 };
-use quorate_ring::{NodeId, Ring};
+use quorate_ring::{MemberId, Ring};
 
 /// The settings and stored state from which a node is created.
 #[derive(Debug)]
 pub struct Options {
     /// This node's own id.
-    pub me: NodeId,
+    pub me: MemberId,
     /// The ring with which the cluster was bootstrapped. Once a cluster configuration is stored, the
     /// node uses this ring only to derive the default bucket's number of replicas.
     pub initial_ring: Arc<Ring>,

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use litemap::LiteMap;
 use quorate_gossip::Instant;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_wire::Response;
 
 use crate::{
@@ -52,20 +52,20 @@ enum TimedRequestKind {
 #[derive(Debug, Default)]
 pub struct PeerHealth {
     /// The operation and send time of each request that is being timed.
-    timed: LiteMap<(TimedRequestKind, NodeId), (OpHandle, Instant)>,
+    timed: LiteMap<(TimedRequestKind, MemberId), (OpHandle, Instant)>,
     /// The smoothed response time of all peers, for each kind of work.
     usual: [Duration; 3],
     /// When each node was last found to lag.
-    lagged_at: LiteMap<NodeId, Instant>,
+    lagged_at: LiteMap<MemberId, Instant>,
     /// When a large record was last transferred, and the extra lag that it explains.
     large_transfer: Option<(Instant, Duration)>,
     /// The token, sender and arrival time of recent Paxos proposals, by slot.
-    proposals: LiteMap<u64, (u64, NodeId, Instant)>,
+    proposals: LiteMap<u64, (u64, MemberId, Instant)>,
 }
 
 impl PeerHealth {
     /// True if the node has recently been unresponsive, or much slower than others.
-    pub fn is_lagging(&self, node: NodeId, now: Instant) -> bool {
+    pub fn is_lagging(&self, node: MemberId, now: Instant) -> bool {
         self.lagged_at.get(&node).is_some_and(|at| now < *at + AVOID_LAGGING_NODE_FOR)
     }
 
@@ -76,19 +76,19 @@ impl PeerHealth {
     }
 
     /// Records that `proposer`, which may be this node, has proposed a state for the key with this token.
-    pub fn record_paxos_proposer(&mut self, proposer: NodeId, token: u64, now: Instant) {
+    pub fn record_paxos_proposer(&mut self, proposer: MemberId, token: u64, now: Instant) {
         self.proposals.insert(token % PAXOS_PROPOSER_CACHE_SLOTS, (token, proposer, now));
     }
 
     /// Returns the node that has just proposed a state for the strong key with this token.
-    pub(crate) fn recent_paxos_proposer(&self, token: u64, now: Instant) -> Option<NodeId> {
+    pub(crate) fn recent_paxos_proposer(&self, token: u64, now: Instant) -> Option<MemberId> {
         let &(proposed, node, at) = self.proposals.get(&(token % PAXOS_PROPOSER_CACHE_SLOTS))?;
         (proposed == token && now < at + PAXOS_PROPOSER_ACTIVE_FOR).then_some(node)
     }
 
     /// Starts timing a read, write or forwarded request, unless one of its kind to that node is being timed.
     #[expect(clippy::wildcard_enum_match_arm, reason = "other requests may take arbitrarily long")]
-    pub fn on_message_sent(&mut self, to: NodeId, message: &Message, now: Instant) {
+    pub fn on_message_sent(&mut self, to: MemberId, message: &Message, now: Instant) {
         self.allow_lag_if_large_record(message, now);
         let (work, id) = match message {
             Message::Fetch { id, .. } => (TimedRequestKind::Read, *id),
@@ -103,7 +103,7 @@ impl PeerHealth {
 
     /// Ends the timing that a response completes, and updates which nodes are lagging.
     #[expect(clippy::wildcard_enum_match_arm, reason = "other messages complete no timed request")]
-    pub fn on_message_received(&mut self, from: NodeId, message: &Message, now: Instant) {
+    pub fn on_message_received(&mut self, from: MemberId, message: &Message, now: Instant) {
         // The size of a response is known only now, and may explain why it was late.
         if let Some(extra) = self.allow_lag_if_large_record(message, now) {
             self.lagged_at.retain(|node, at| *node != from || *at + extra < now);
@@ -140,12 +140,12 @@ impl PeerHealth {
     }
 
     /// Times a write to the disk of this node, `me`, for comparison with the writes of its peers.
-    pub fn on_local_write_started(&mut self, me: NodeId, now: Instant) {
+    pub fn on_local_write_started(&mut self, me: MemberId, now: Instant) {
         self.timed.entry((TimedRequestKind::Write, me)).or_insert((OpHandle(0), now));
     }
 
     /// Ends the timing that `on_local_write_started` began.
-    pub fn on_local_write_finished(&mut self, me: NodeId) {
+    pub fn on_local_write_finished(&mut self, me: MemberId) {
         self.timed.remove(&(TimedRequestKind::Write, me));
     }
 
@@ -203,15 +203,15 @@ impl PeerHealth {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::node_id;
+    use crate::fixtures::member_id;
 
     #[test]
     fn one_late_response_does_not_hide_lagging_node() {
         let at = |ms| Instant::START + Duration::from_millis(ms);
         let mut health = PeerHealth::default();
         health.mark_lagging_nodes(TimedRequestKind::Write, at(0), at(60_000));
-        health.on_local_write_started(node_id(1), at(60_000));
+        health.on_local_write_started(member_id(1), at(60_000));
         health.mark_lagging_nodes(TimedRequestKind::Write, at(60_070), at(60_072));
-        assert!(health.is_lagging(node_id(1), at(60_072)));
+        assert!(health.is_lagging(member_id(1), at(60_072)));
     }
 }

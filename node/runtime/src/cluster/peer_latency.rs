@@ -14,7 +14,7 @@ use std::time::Duration;
 use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_model::limits::Limits;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 
 use crate::{
     cluster::{hedged_read_budget::HedgeBudget, peer_health::PeerHealth},
@@ -48,14 +48,14 @@ struct PendingLatencyProbe {
 /// Latencies of all peers.
 #[derive(Debug, Default)]
 pub struct PeerLatencies {
-    latency: LiteMap<NodeId, RoundTripEstimate>,
+    latency: LiteMap<MemberId, RoundTripEstimate>,
     /// Each peer's estimated 98th percentile read latency, in nanoseconds.
-    tail_ns: LiteMap<NodeId, u64>,
+    tail_ns: LiteMap<MemberId, u64>,
     /// When each peer was last sent a request whose latency is measured.
-    last_request_at: LiteMap<NodeId, Instant>,
+    last_request_at: LiteMap<MemberId, Instant>,
     /// The send time of the request behind each peer's latest latency sample.
-    last_sample_at: LiteMap<NodeId, Instant>,
-    probes: LiteMap<NodeId, PendingLatencyProbe>,
+    last_sample_at: LiteMap<MemberId, Instant>,
+    probes: LiteMap<MemberId, PendingLatencyProbe>,
     /// How many reads may be hedged.
     pub hedging: HedgeBudget,
     pub health: PeerHealth,
@@ -64,14 +64,14 @@ pub struct PeerLatencies {
 impl PeerLatencies {
     /// Records a reply's latency. Requests sent together count as one sample: many equal samples would reduce
     /// the deviation to zero, and a slightly slower batch would then time out.
-    pub fn record_reply(&mut self, peer: NodeId, sent: Instant, now: Instant) {
+    pub fn record_reply(&mut self, peer: MemberId, sent: Instant, now: Instant) {
         if self.last_sample_at.insert(peer, sent) != Some(sent) {
             self.record_latency(peer, now.since(sent));
         }
     }
 
     /// Records that a peer responded after `elapsed`.
-    pub(crate) fn record_latency(&mut self, peer: NodeId, elapsed: Duration) {
+    pub(crate) fn record_latency(&mut self, peer: MemberId, elapsed: Duration) {
         let sample = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX >> 8);
         let latency = self
             .latency
@@ -83,14 +83,14 @@ impl PeerLatencies {
     }
 
     /// Records that a peer was sent a request whose latency will be measured.
-    pub fn record_request_sent(&mut self, peer: NodeId, now: Instant) {
+    pub fn record_request_sent(&mut self, peer: MemberId, now: Instant) {
         self.last_request_at.insert(peer, now);
     }
 
     /// Returns the first of these peers that got no request for a while, so that its latency should
     /// be measured again.
-    pub fn first_peer_due_for_probe(&self, peers: &[NodeId], now: Instant) -> Option<NodeId> {
-        let is_due_for_probe = |peer: &NodeId| {
+    pub fn first_peer_due_for_probe(&self, peers: &[MemberId], now: Instant) -> Option<MemberId> {
+        let is_due_for_probe = |peer: &MemberId| {
             let sent_at = self.last_request_at.get(peer);
             let interval = if self.health.is_lagging(*peer, now) {
                 LAGGING_PEER_PROBE_INTERVAL
@@ -104,7 +104,7 @@ impl PeerLatencies {
 
     /// Records that a peer was sent a latency probe. A previous probe that is still outstanding counts as a
     /// timeout.
-    pub fn record_probe_sent(&mut self, peer: NodeId, rpc: RpcId, now: Instant) {
+    pub fn record_probe_sent(&mut self, peer: MemberId, rpc: RpcId, now: Instant) {
         self.record_request_sent(peer, now);
         let probe = PendingLatencyProbe { rpc, sent: now };
         if let Some(last) = self.probes.insert(peer, probe) {
@@ -114,7 +114,7 @@ impl PeerLatencies {
 
     /// Records a peer's latency if `rpc` is its outstanding probe. The sample gets extra weight, because the
     /// current estimate may be outdated.
-    pub fn record_probe_reply(&mut self, peer: NodeId, rpc: RpcId, now: Instant) {
+    pub fn record_probe_reply(&mut self, peer: MemberId, rpc: RpcId, now: Instant) {
         let Some(probe) = self.probes.get(&peer).filter(|probe| probe.rpc == rpc) else {
             return;
         };
@@ -128,26 +128,31 @@ impl PeerLatencies {
     }
 
     /// Records that a peer has not responded for `elapsed`, which raises its expected latency.
-    pub fn record_timeout(&mut self, peer: NodeId, elapsed: Duration) {
+    pub fn record_timeout(&mut self, peer: MemberId, elapsed: Duration) {
         if self.expected_latency(peer) < elapsed {
             self.record_latency(peer, elapsed);
         }
     }
 
     /// Returns the expected latency of a peer.
-    pub fn expected_latency(&self, peer: NodeId) -> Duration {
+    pub fn expected_latency(&self, peer: MemberId) -> Duration {
         self.latency.get(&peer).map_or(INITIAL_LATENCY, |l| Duration::from_micros(l.smooth_us))
     }
 
     /// Slightly lowers a peer's estimated tail latency, after a read that was faster than the estimate.
-    pub fn lower_tail_after_fast_read(&mut self, peer: NodeId, elapsed: Duration, limits: &Limits) {
+    pub fn lower_tail_after_fast_read(
+        &mut self,
+        peer: MemberId,
+        elapsed: Duration,
+        limits: &Limits,
+    ) {
         let first = || nanos(elapsed).saturating_mul(4);
         let tail = self.tail_ns.entry(peer).or_insert_with(first);
         *tail = clamp_tail_latency(*tail - *tail / TAIL_LATENCY_DECAY_DIVISOR, limits);
     }
 
     /// Raises a peer's estimated tail latency, after a read that was slower than the estimate.
-    pub fn raise_tail_after_slow_read(&mut self, peer: NodeId, limits: &Limits) {
+    pub fn raise_tail_after_slow_read(&mut self, peer: MemberId, limits: &Limits) {
         let tail = nanos(self.tail_latency(peer, limits));
         let longer =
             tail + tail / TAIL_LATENCY_DECAY_DIVISOR * (READS_PER_TAIL_LATENCY_OUTLIER - 1);
@@ -155,13 +160,13 @@ impl PeerLatencies {
     }
 
     /// Returns a peer's estimated 98th percentile read latency, but at least `hedge_min`.
-    pub fn tail_latency(&self, peer: NodeId, limits: &Limits) -> Duration {
+    pub fn tail_latency(&self, peer: MemberId, limits: &Limits) -> Duration {
         let tail = self.tail_ns.get(&peer).copied().map(Duration::from_nanos);
         tail.unwrap_or(INITIAL_LATENCY).max(limits.hedge_min)
     }
 
     /// Returns the timeout after which another replica should be tried.
-    pub(crate) fn replica_timeout(&self, peer: NodeId, limits: &Limits) -> Duration {
+    pub(crate) fn replica_timeout(&self, peer: MemberId, limits: &Limits) -> Duration {
         self.latency
             .get(&peer)
             .map_or(INITIAL_LATENCY * 2, |l| {
@@ -186,7 +191,7 @@ mod tests {
     #[test]
     fn peer_timeout_stays_above_twice_latency_when_replies_arrive_together() {
         let mut peers = PeerLatencies::default();
-        let peer = NodeId::new(1);
+        let peer = MemberId::new(1);
         let took = Duration::from_millis(40);
         for _ in 0..100 {
             peers.record_reply(peer, Instant::START, Instant::START + took);
@@ -198,7 +203,7 @@ mod tests {
     fn tail_latency_converges_to_98th_percentile() {
         let limits = Limits::default();
         let mut peers = PeerLatencies::default();
-        let peer = NodeId::new(1);
+        let peer = MemberId::new(1);
         let mut long = 0;
         // The latencies are evenly distributed from 2 to 12 ms, in mixed order.
         for turn in 0..20_000_u64 {
@@ -222,8 +227,8 @@ mod tests {
     #[test]
     fn probes_restore_latency_estimate_of_unused_peer() {
         let mut peers = PeerLatencies::default();
-        let slow = NodeId::new(1);
-        let quick = NodeId::new(2);
+        let slow = MemberId::new(1);
+        let quick = MemberId::new(2);
         let ms = Duration::from_millis;
         let mut now = Instant::START;
         for _ in 0..50 {
@@ -252,7 +257,7 @@ mod tests {
     fn peer_timeout_follows_latency_up_and_down() {
         let limits = Limits::default();
         let mut peers = PeerLatencies::default();
-        let peer = NodeId::new(1);
+        let peer = MemberId::new(1);
         for _ in 0..50 {
             peers.record_latency(peer, Duration::from_millis(1));
         }

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_ring::{ClusterConfig, NodeId, Partition, Phase};
+use quorate_ring::{ClusterConfig, MemberId, Partition, Phase};
 
 use super::{
     buckets::Catalogue,
@@ -62,8 +62,8 @@ pub enum RebuildBlocker {
 ///
 /// The first [`RebuildBlocker`] found. Permanent blockers take precedence over transient ones.
 pub fn check_rebuild_is_safe(
-    me: NodeId,
-    responses: &BTreeMap<NodeId, JoinResponse>,
+    me: MemberId,
+    responses: &BTreeMap<MemberId, JoinResponse>,
 ) -> Result<(), RebuildBlocker> {
     let others = responses.iter().filter(|(node, _)| **node != me);
     let decoded: Vec<_> = others
@@ -115,8 +115,8 @@ pub fn check_rebuild_is_safe(
 fn peers_to_rebuild_from(
     config: &ClusterConfig,
     catalogue: &Catalogue,
-    me: NodeId,
-) -> Result<BTreeSet<NodeId>, RebuildBlocker> {
+    me: MemberId,
+) -> Result<BTreeSet<MemberId>, RebuildBlocker> {
     let mut sources = BTreeSet::new();
     for placement in catalogue.distinct_placements() {
         for partition in (0..config.ring.partitions().count()).map(Partition) {
@@ -138,7 +138,7 @@ fn peers_to_rebuild_from(
 fn has_lost_shared_range(
     config: &ClusterConfig,
     catalogue: &Catalogue,
-    nodes: [NodeId; 2],
+    nodes: [MemberId; 2],
     report: &PeerDataHealthReport,
 ) -> bool {
     let partitions = config.ring.partitions();

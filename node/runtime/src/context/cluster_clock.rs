@@ -8,7 +8,7 @@
 //! shard is recorded under the id of the first, and samples from siblings are ignored.
 
 use quorate_model::storage::{Command, Table};
-use quorate_ring::{NodeId, Shard};
+use quorate_ring::{MemberId, Shard};
 
 use crate::{
     cluster::hybrid_clock::{HybridClock, META_TIMESTAMP_BOUND_KEY},
@@ -31,7 +31,7 @@ impl SharedState {
     }
 
     /// Compares this node's monotonic clock with a peer's, which the id of its heartbeat shows.
-    pub fn check_heartbeat_for_suspend(&mut self, from: NodeId, id: RpcId) {
+    pub fn check_heartbeat_for_suspend(&mut self, from: MemberId, id: RpcId) {
         let was_refuted = self.clock.is_doubt_refuted();
         if self.cluster.heartbeats.detect_suspend(from, id, self.cluster.now.mono, was_refuted) {
             // The length of the suspend is unknown, because later heartbeats may still be queued.
@@ -48,21 +48,21 @@ impl SharedState {
 
 impl Cx<'_> {
     /// Responds to a peer's heartbeat with this node's wall clock.
-    pub fn respond_to_heartbeat(&mut self, to: NodeId, id: RpcId) {
+    pub fn respond_to_heartbeat(&mut self, to: MemberId, id: RpcId) {
         let wall_ms = self.now.wall_ms;
         let response = self.cluster.heartbeats.build_response(id, wall_ms);
         self.out.send(to, TrafficClass::Gossip, response);
     }
 
     /// Records the wall clock in a peer's heartbeat response, unless the response was delayed.
-    pub fn record_peer_clock(&mut self, from: NodeId, id: RpcId, wall_ms: u64) {
+    pub fn record_peer_clock(&mut self, from: MemberId, id: RpcId, wall_ms: u64) {
         let rtt_ms = self.cluster.heartbeats.heartbeat_age_ms(id, self.now.mono);
         // The clocks of known nodes outside the ring count too: they help a small cluster outvote a
         // wrong clock.
         if self.cluster.heartbeats.is_recent_heartbeat_id(id, self.now.mono)
             && let Some(from) =
                 self.cluster.known_member(from).map(|it| it.id_of_shard(Shard::FIRST))
-            && !from.shares_machine_with(self.cluster.me)
+            && !from.shares_node_with(self.cluster.me)
             && !self.clock.is_sample_merely_slow(from, wall_ms, rtt_ms, self.now)
         {
             self.clock.record_peer_clock(from, wall_ms, self.now);
@@ -85,7 +85,7 @@ impl Cx<'_> {
     pub fn update_clock_members(&mut self) {
         self.forget_departed_clocks();
         let members = self.cluster.ring.nodes().map(|node| node.id);
-        let others = members.filter(|node| !node.shares_machine_with(self.cluster.me));
+        let others = members.filter(|node| !node.shares_node_with(self.cluster.me));
         self.clock.set_ring_members(others.clone().collect());
         let is_site_autonomous = self.cluster.has_local_site_majority(|_| true);
         let in_site =

@@ -9,7 +9,7 @@ use quorate_model::{
     storage::{IoId, RecordKey, UnreadableError, Write, lost_range::RecordLossEvent},
     versions::VersionSet,
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_wire::{ErrorBody, Limit, Response};
 
 use crate::{
@@ -61,7 +61,7 @@ pub enum LocalWorkResult {
 #[derive(Debug)]
 pub struct MissingDeltaBase {
     /// The node that could not apply the delta.
-    pub replica: NodeId,
+    pub replica: MemberId,
     /// The id of the request with the delta.
     pub id: RpcId,
     /// This node's latest record of the key, if it may be sent.
@@ -72,7 +72,7 @@ pub struct MissingDeltaBase {
 #[derive(Debug)]
 pub struct RepairOutcome {
     /// The node to which the repair was sent.
-    pub replica: NodeId,
+    pub replica: MemberId,
     /// Why the replica rejected the repair; none if the replica stored it.
     pub rejection: Option<RepairFailure>,
 }
@@ -107,7 +107,7 @@ pub enum InternalEvent {
     /// A handoff has ended.
     HandoffEnded(OpHandle, HandoffResult),
     /// A peer that was unreachable is responding again.
-    PeerReachable(NodeId),
+    PeerReachable(MemberId),
     /// At least one peer has stopped responding to heartbeats.
     PeersLost,
     /// The members have rejected this node's data directory as outdated. Its completed transfers no
@@ -147,9 +147,9 @@ pub enum HandoffOutcome {
     /// The record, ring or GC epoch changed meanwhile, or the local disk is stalled. The local copy is kept.
     Interrupted,
     /// This recipient did not respond. The local copy is kept.
-    TimedOut(NodeId),
+    TimedOut(MemberId),
     /// The given node (a recipient or the sender) has reached a limit. The local copy is kept.
-    Overloaded(NodeId, Limit),
+    Overloaded(MemberId, Limit),
     /// This recipient could not store the record, for the given reason. The local copy is kept.
-    Failed(NodeId, String),
+    Failed(MemberId, String),
 }

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_model::storage::{Command, CompactionProgress};
-use quorate_ring::{Member, NodeId};
+use quorate_ring::{Member, MemberId};
 use quorate_wire::{ConnectCause, CredentialUse, Response};
 
 use crate::{
@@ -33,7 +33,7 @@ pub enum NodeOutput {
     /// Send a message. It may be lost, duplicated, delayed or reordered.
     Send {
         /// The receiver.
-        to: NodeId,
+        to: MemberId,
         /// The traffic class, which selects the send queue.
         class: TrafficClass,
         /// The message.
@@ -49,7 +49,7 @@ pub enum NodeOutput {
     /// Connect to this node. If it has moved, replace the connection to its old address.
     Connect(Member),
     /// Close the connection to this node, and do not reconnect.
-    Disconnect(NodeId),
+    Disconnect(MemberId),
     /// Work for the store. Exactly one completion follows, unless the process dies.
     Store(Command),
     /// Work to do while the node handles other inputs. Pass the result back, unless the process dies.

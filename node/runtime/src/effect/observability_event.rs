@@ -6,7 +6,7 @@ use quorate_model::{
     storage::RecordKey,
     versions::{Dot, HlcTimestamp, NewActorReason, OpId, VersionSet, counter::TtlWindowEnd},
 };
-use quorate_ring::{NodeId, NodeUuid, Phase, RingEpoch};
+use quorate_ring::{MemberId, NodeUuid, Phase, RingEpoch};
 use quorate_wire::{Limit, QuarantineReason};
 
 use crate::replica::SkippedRead;
@@ -49,12 +49,12 @@ pub enum Event {
     /// A peer sent a record that failed its checksum, and this node dropped the record.
     CorruptMessage {
         /// The sender.
-        from: NodeId,
+        from: MemberId,
     },
     /// A read found a replica out of date, and the replica was repaired.
     ReadRepair {
         /// The replica.
-        replica: NodeId,
+        replica: MemberId,
         /// True if the read waited for the repair.
         blocking: bool,
     },
@@ -96,36 +96,36 @@ pub enum Event {
     /// This node delivered a hint to its owner, and deleted the hint.
     HintDelivered {
         /// The replica that the hint was meant for.
-        owner: NodeId,
+        owner: MemberId,
     },
     /// A hint became unreadable. Its owner has to be repaired by other replicas.
     HintLost {
         /// The replica that the hint was meant for.
-        owner: NodeId,
+        owner: MemberId,
     },
     /// A fallback stored a hint for a replica that is down or unresponsive.
     FallbackUsed {
         /// The replica.
-        owner: NodeId,
+        owner: MemberId,
         /// The fallback.
-        fallback: NodeId,
+        fallback: MemberId,
     },
     /// Gossip changed its view of a member.
     Membership(MembershipEvent),
     /// A peer has stopped responding to this node. Requests no longer wait for it.
     PeerUnreachable {
         /// The peer.
-        node: NodeId,
+        node: MemberId,
     },
     /// A peer that was unreachable is responding again.
     PeerReachable {
         /// The peer.
-        node: NodeId,
+        node: MemberId,
     },
     /// An anti-entropy comparison with a peer has ended.
     ReplicasCompared {
         /// The peer.
-        peer: NodeId,
+        peer: MemberId,
         /// True if no difference is left.
         agreed: bool,
         /// Records transferred.
@@ -147,7 +147,7 @@ pub enum Event {
     /// This node cannot yet refetch the records lost in a corrupt block, because another replica is down.
     GapRefillBlocked {
         /// A replica that is down.
-        node: NodeId,
+        node: MemberId,
     },
     /// This node has refetched the records lost in a corrupt block from all other replicas.
     GapRefilled,
@@ -181,7 +181,7 @@ pub enum Event {
     /// A member blocks garbage collection. Reported when the reason changes.
     GcBlocked {
         /// The member.
-        node: NodeId,
+        node: MemberId,
         /// The reason.
         why: &'static str,
     },

@@ -12,7 +12,7 @@ use quorate_model::{
     gc_epoch::GcEpoch,
     storage::{Command, IoId, Write, data_dir_identity::Identity, lost_range::LostRangeChanges},
 };
-use quorate_ring::{ClusterConfig, NodeId, RingEpoch};
+use quorate_ring::{ClusterConfig, MemberId, RingEpoch};
 use quorate_wire::Limit;
 
 use crate::{
@@ -54,7 +54,7 @@ pub enum ScanPurpose {
 #[derive(Debug)]
 pub enum AfterPersistAction {
     /// Send this message, which relies on the stored state, as a Paxos vote does.
-    Send(NodeId, Box<Message>),
+    Send(MemberId, Box<Message>),
     /// Send this digest of a key range, if it is still valid.
     SendDigest(Box<DigestReplyAwaitingFsync>),
     /// Put this cluster configuration into force.
@@ -65,7 +65,7 @@ pub enum AfterPersistAction {
     Identity(Identity),
     /// Record that this version of the table of known data directories is on disk, and respond to the peer
     /// that announced its directory.
-    IncarnationTable(u64, NodeId, Box<Message>),
+    IncarnationTable(u64, MemberId, Box<Message>),
     /// Put the raised GC epoch into force, and respond to the request for it, if any.
     GcEpochRaised(PendingGcEpochRaise),
     /// Report to the members soon: this node has recorded on disk that it holds no data. Contains
@@ -76,7 +76,7 @@ pub enum AfterPersistAction {
     /// Update the node's list of gaps (token ranges with lost records).
     Gaps(LostRangeChanges),
     /// Confirm to the peer that its request has deleted this number of quarantined records.
-    Discarded(NodeId, RpcId, u64),
+    Discarded(MemberId, RpcId, u64),
     /// Let the hybrid clock issue last-write-wins timestamps up to the bound that was just stored.
     TimestampLease,
     /// Continue maintaining a derived table, such as a secondary index.
@@ -89,7 +89,7 @@ pub enum AfterPersistAction {
 #[derive(Debug)]
 pub struct DigestReplyAwaitingFsync {
     /// The peer that asked for the digest.
-    pub to: NodeId,
+    pub to: MemberId,
     /// The id of the request.
     pub id: RpcId,
     /// The ring epoch of the request.
@@ -104,7 +104,7 @@ pub struct DigestReplyAwaitingFsync {
 #[derive(Clone, Copy, Debug)]
 pub enum StagedChangesAckTarget {
     /// The peer that sent the changes, and the id of its request.
-    Peer(NodeId, RpcId),
+    Peer(MemberId, RpcId),
     /// No peer waits for an acknowledgement.
     Nobody,
 }
@@ -118,17 +118,17 @@ pub struct PendingGcEpochRaise {
     pub gc_epoch: GcEpoch,
     /// The sender, id and ring epoch of the tombstone GC request that asked for the higher GC epoch. None if
     /// no such request waits for a response.
-    pub fence: Option<(NodeId, RpcId, RingEpoch)>,
+    pub fence: Option<(MemberId, RpcId, RingEpoch)>,
 }
 
 /// Queues the outputs and internal notices that the node produces while it handles an input.
 #[derive(Debug)]
 pub struct Outbox {
-    pub(crate) me: NodeId,
+    pub(crate) me: MemberId,
     outputs: VecDeque<NodeOutput>,
     loopback: VecDeque<Message>,
     /// The peers that were sent data traffic since the last round of heartbeats.
-    peers_in_use: BTreeSet<NodeId>,
+    peers_in_use: BTreeSet<MemberId>,
     notices: VecDeque<(OpHandle, LocalWorkResult)>,
     internal_events: VecDeque<InternalEvent>,
     /// Urgent events, which the node handles before all other queued work.
@@ -145,7 +145,7 @@ pub struct Outbox {
 
 impl Outbox {
     /// The ids of operations start from `first_op`, which must differ in every process.
-    pub(crate) fn new(me: NodeId, first_op: u64) -> Self {
+    pub(crate) fn new(me: MemberId, first_op: u64) -> Self {
         Self {
             me,
             outputs: VecDeque::new(),
@@ -177,7 +177,7 @@ impl Outbox {
     }
 
     /// Sends a message. This node receives its own messages after the current input.
-    pub fn send(&mut self, to: NodeId, class: TrafficClass, message: Message) {
+    pub fn send(&mut self, to: MemberId, class: TrafficClass, message: Message) {
         self.activity.on_outgoing_message(to, &message);
         if to == self.me {
             self.loopback.push_back(message);
@@ -190,7 +190,7 @@ impl Outbox {
     }
 
     /// Returns the peers that were sent data traffic since the last call of this method.
-    pub(crate) fn take_recently_used_peers(&mut self) -> BTreeSet<NodeId> {
+    pub(crate) fn take_recently_used_peers(&mut self) -> BTreeSet<MemberId> {
         std::mem::take(&mut self.peers_in_use)
     }
 

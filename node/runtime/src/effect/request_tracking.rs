@@ -18,7 +18,7 @@ use std::{
 };
 
 use quorate_gossip::Instant;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_wire::{Request, Response, WriteRequest};
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
@@ -51,7 +51,7 @@ const LEAKED_TIMELINE_SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum InFlightRequestId {
     Client(RequestId),
-    Peer(NodeId, RpcId),
+    Peer(MemberId, RpcId),
 }
 
 #[derive(Debug)]
@@ -66,7 +66,7 @@ type Slot = usize;
 /// Tracks the requests in progress, and keeps statistics and traces of the finished ones.
 #[derive(Debug)]
 pub struct RequestTracker {
-    me: NodeId,
+    me: MemberId,
     now: ClockReading,
     /// The request that the node is processing right now. New operations are attributed to it.
     current_request: Option<Slot>,
@@ -88,7 +88,7 @@ pub struct RequestTracker {
 }
 
 impl RequestTracker {
-    pub(crate) fn new(me: NodeId) -> Self {
+    pub(crate) fn new(me: MemberId) -> Self {
         Self {
             me,
             now: ClockReading { mono: Instant::START, wall_ms: 0 },
@@ -135,7 +135,7 @@ impl RequestTracker {
     pub fn begin_forwarded_write(
         &mut self,
         now: ClockReading,
-        from: NodeId,
+        from: MemberId,
         id: RpcId,
         principal: &Principal,
         write: &WriteRequest,
@@ -247,7 +247,7 @@ impl RequestTracker {
     }
 
     /// Records that an operation has sent a request to a node, or to the local disk.
-    pub fn on_call_started(&mut self, operation: OpHandle, node: NodeId, kind: CallKind) {
+    pub fn on_call_started(&mut self, operation: OpHandle, node: MemberId, kind: CallKind) {
         let now = self.now.mono;
         self.for_each_timeline_of_op(operation, |timeline| timeline.record_call(node, kind, now));
     }
@@ -257,7 +257,7 @@ impl RequestTracker {
         &mut self,
         now: Instant,
         operation: OpHandle,
-        node: NodeId,
+        node: MemberId,
         kind: CallKind,
     ) {
         self.for_each_timeline_of_op(operation, |timeline| {
@@ -266,7 +266,7 @@ impl RequestTracker {
     }
 
     /// Inspects an outgoing message, which may start a call or finish a forwarded request.
-    pub(super) fn on_outgoing_message(&mut self, to: NodeId, message: &Message) {
+    pub(super) fn on_outgoing_message(&mut self, to: MemberId, message: &Message) {
         if let Some((id, kind)) = CallKind::from_request_message(message) {
             // Skip forwards to this node; their replica calls are traced instead.
             if kind != CallKind::Forward || to != self.me {

@@ -9,7 +9,7 @@ use quorate_model::{
     storage::{RecordKey, merkle_trie::TokenPrefix},
     versions::VersionVector,
 };
-use quorate_ring::{NodeId, Placement, RingEpoch};
+use quorate_ring::{MemberId, Placement, RingEpoch};
 use serde::{Deserialize, Serialize};
 
 use super::common::ReplicaKeyState;
@@ -121,7 +121,7 @@ pub struct KeyRange {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerSyncReport {
     /// The peer.
-    pub peer: NodeId,
+    pub peer: MemberId,
     /// The placement (replication factor) of the buckets whose keys are compared.
     pub placement: Placement,
     /// This node's Merkle root hash over all keys that both nodes own.

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use quorate_model::{gc_epoch::GcEpoch, storage::RecordKey};
-use quorate_ring::{NodeId, RingEpoch};
+use quorate_ring::{MemberId, RingEpoch};
 use serde::{Deserialize, Serialize};
 
 /// Totals of the hints that a node keeps for one other node.
@@ -37,7 +37,7 @@ pub struct StoredHints {
     /// False if the node may have further hints of the key.
     pub complete: bool,
     /// The owner and record of each hint.
-    pub hints: Vec<(NodeId, Bytes)>,
+    pub hints: Vec<(MemberId, Bytes)>,
     /// The sender's GC epoch when it read the hints.
     pub gc_epoch: GcEpoch,
 }
@@ -49,7 +49,7 @@ pub struct HintCounts {
     pub complete: bool,
     /// The totals for each owner.
     #[serde(rename = "kept")]
-    pub by_owner: Vec<(NodeId, HintTotals)>,
+    pub by_owner: Vec<(MemberId, HintTotals)>,
 }
 
 /// Requests and responses about hints.
@@ -63,7 +63,7 @@ pub enum HintMessage {
         /// The record's key.
         key: RecordKey,
         /// The node that the hint is meant for.
-        owner: NodeId,
+        owner: MemberId,
         /// The hinted record, in the format of `storage::format`.
         record: Bytes,
         /// The sender's GC epoch when it read or created the record.

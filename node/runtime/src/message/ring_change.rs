@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use quorate_model::transfer_time_share::TransferShare;
-use quorate_ring::{ClusterVersion, NodeId, RingEpoch};
+use quorate_ring::{ClusterVersion, MemberId, RingEpoch};
 use quorate_wire::{ConditionKind, JobProgress, Limit};
 use serde::{Deserialize, Serialize};
 
@@ -45,7 +45,7 @@ pub struct RingChangeProgress {
     pub blocking_condition: Option<ConditionKind>,
     /// The unreachable source of an unfinished transfer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unreachable_source: Option<NodeId>,
+    pub unreachable_source: Option<MemberId>,
     /// Why the transfers make no progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stall: Option<TransferStall>,
@@ -55,7 +55,7 @@ pub struct RingChangeProgress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransferStall {
     /// The node from which the transfer pulls.
-    pub source: NodeId,
+    pub source: MemberId,
     /// Why the transfer is stalled.
     pub cause: StallCause,
 }

@@ -22,7 +22,7 @@ use super::MergedRecordForRepair;
 use crate::{
     context::SharedState,
     effect::internal_message::{LocalWorkResult, RepairOutcome},
-    fixtures::{node_id, record_key, sent_messages, shared_state, stable_config},
+    fixtures::{member_id, record_key, sent_messages, shared_state, stable_config},
     message::{Message, RpcId, WriteAck},
     replica::OpHandle,
 };
@@ -44,10 +44,10 @@ fn repair(shared: &mut SharedState, version_set: &VersionSet, waiter: u64) -> Re
         gc_epoch: GcEpoch::ZERO,
     };
     let waiter = Some(OpHandle(waiter));
-    let rpc_timeout = shared.cx().rpc_timeout(node_id(2));
+    let rpc_timeout = shared.cx().rpc_timeout(member_id(2));
     let cluster = &shared.cluster;
     let out = &mut shared.out;
-    shared.repairs.start_replica_repair(cluster, out, node_id(2), record, waiter, rpc_timeout);
+    shared.repairs.start_replica_repair(cluster, out, member_id(2), record, waiter, rpc_timeout);
     record_key
 }
 
@@ -56,7 +56,7 @@ fn sent_repairs(shared: &mut SharedState) -> Vec<(RpcId, usize)> {
     let sent = sent_messages(&mut shared.out).into_iter();
     let repairs = sent.filter_map(|(to, message)| match message {
         Message::Replicate { id, key, record, .. } => {
-            assert_eq!(to, node_id(2));
+            assert_eq!(to, member_id(2));
             let record = format::decode(&key, &record).expect("it is intact");
             Some((id, record.version_set.siblings().len()))
         }
@@ -78,11 +78,11 @@ fn notified_readers(shared: &mut SharedState) -> Vec<(u64, bool)> {
 /// Delivers `n2`'s verdict on a repair. False if `id` belongs to no repair in progress.
 fn respond(shared: &mut SharedState, id: RpcId, verdict: &WriteAck) -> bool {
     let SharedState { repairs, out, .. } = shared;
-    repairs.on_repair_ack(out, node_id(2), id, verdict)
+    repairs.on_repair_ack(out, member_id(2), id, verdict)
 }
 
 fn advance_timeouts(shared: &mut SharedState, timeouts: u32) {
-    let rpc_timeout = shared.cx().rpc_timeout(node_id(2));
+    let rpc_timeout = shared.cx().rpc_timeout(member_id(2));
     shared.cluster.now.mono = shared.cluster.now.mono + rpc_timeout * timeouts;
 }
 
@@ -172,9 +172,14 @@ fn read_repair_is_not_resent_to_former_owner() {
     let without = stable_config(&shared.cluster.config, &[1, 3]);
     shared.cluster.adopt_config(&Arc::new(without));
     advance_timeouts(&mut shared, 1);
-    let rpc_timeout = shared.cx().rpc_timeout(node_id(2));
-    let known =
-        shared.repairs.resend(&shared.cluster, &mut shared.out, node_id(2), sent[0].0, rpc_timeout);
+    let rpc_timeout = shared.cx().rpc_timeout(member_id(2));
+    let known = shared.repairs.resend(
+        &shared.cluster,
+        &mut shared.out,
+        member_id(2),
+        sent[0].0,
+        rpc_timeout,
+    );
     assert!(known);
     assert_eq!(sent_repairs(&mut shared), [], "nothing would move it to an owner");
     assert_eq!(notified_readers(&mut shared), [(1, false)]);

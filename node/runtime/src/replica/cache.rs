@@ -20,7 +20,7 @@ use std::{collections::VecDeque, sync::Arc};
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use quorate_model::{limits::Limits, storage::record_chunks};
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 
 pub use self::hash_table::HASH_TABLE_SLOT_BYTES;
 pub(super) use self::hash_table::RecordSummary;
@@ -136,7 +136,7 @@ pub(super) struct RecordCache {
 }
 
 impl RecordCache {
-    pub(super) fn new(limits: &Limits, me: NodeId) -> Self {
+    pub(super) fn new(limits: &Limits, me: MemberId) -> Self {
         Self {
             table: HashTable::new(limits.record_hashes_max, me),
             bytes_max: limits.cache_bytes_max,

@@ -16,7 +16,7 @@ use quorate_model::{
     limits::Limits,
     storage::{RecordKey, Table, Write, format::Record},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_wire::Limit;
 
 use super::{
@@ -51,7 +51,7 @@ pub(super) struct HintsForOwner {
 /// The index of stored hints.
 #[derive(Debug)]
 pub struct HintIndex {
-    pub(super) by_owner: LiteMap<NodeId, HintsForOwner>,
+    pub(super) by_owner: LiteMap<MemberId, HintsForOwner>,
     bytes: usize,
     /// Total bytes of the hint writes that the store has not completed.
     bytes_in_flight: usize,
@@ -66,7 +66,7 @@ pub struct HintIndex {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnerHintTotals {
     /// The replica that the hints are meant for.
-    pub owner: NodeId,
+    pub owner: MemberId,
     /// The number of hints.
     pub count: usize,
     /// The total size of the hints.
@@ -121,7 +121,7 @@ impl HintIndex {
         self.by_owner.values().map(|backlog| backlog.keys.len()).sum()
     }
 
-    pub fn hint_target_nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub fn hint_target_nodes(&self) -> impl Iterator<Item = MemberId> + '_ {
         self.by_owner.keys().copied()
     }
 
@@ -144,7 +144,7 @@ impl HintIndex {
         hints.try_fold(start, |oldest, hint| Some(oldest.min(hint.delivered_until?)))
     }
 
-    pub(super) fn mark_delivered(&mut self, owner: NodeId, key: &RecordKey, read_at: Instant) {
+    pub(super) fn mark_delivered(&mut self, owner: MemberId, key: &RecordKey, read_at: Instant) {
         let backlog = self.by_owner.get_mut(&owner);
         if let Some(hint) = backlog.and_then(|backlog| backlog.keys.get_mut(key)) {
             hint.delivered_until = hint.delivered_until.max(Some(read_at));
@@ -154,7 +154,7 @@ impl HintIndex {
     /// Returns, in order, the keys above `after` and the sizes of the hints that this node keeps for `owner`.
     pub fn keys_after<'a>(
         &'a self,
-        owner: NodeId,
+        owner: MemberId,
         after: Option<&'a RecordKey>,
     ) -> impl Iterator<Item = (&'a RecordKey, usize)> + 'a {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
@@ -164,8 +164,8 @@ impl HintIndex {
     }
 
     /// Returns the replicas for which this node keeps a hint of the key.
-    pub fn hint_targets_for_key(&self, key: &RecordKey) -> Vec<NodeId> {
-        let has_key = |(_, backlog): &(&NodeId, &HintsForOwner)| backlog.keys.contains_key(key);
+    pub fn hint_targets_for_key(&self, key: &RecordKey) -> Vec<MemberId> {
+        let has_key = |(_, backlog): &(&MemberId, &HintsForOwner)| backlog.keys.contains_key(key);
         let owners = self.by_owner.iter().filter(has_key);
         owners.map(|(owner, _)| *owner).collect()
     }
@@ -173,7 +173,7 @@ impl HintIndex {
     /// Adds a hint that a scan of the store found.
     pub(super) fn add_scanned_hint(
         &mut self,
-        owner: NodeId,
+        owner: MemberId,
         key: &RecordKey,
         bytes: usize,
         record: Option<&Record>,
@@ -184,7 +184,7 @@ impl HintIndex {
         }
     }
 
-    fn put(&mut self, owner: NodeId, key: &RecordKey, bytes: usize, since_ms: u64) {
+    fn put(&mut self, owner: MemberId, key: &RecordKey, bytes: usize, since_ms: u64) {
         let bytes = bytes + key.key.len() + HINT_OVERHEAD_BYTES;
         let backlog = self.by_owner.entry(owner).or_default();
 
@@ -203,7 +203,7 @@ impl HintIndex {
         );
     }
 
-    fn remove(&mut self, owner: NodeId, key: &RecordKey) {
+    fn remove(&mut self, owner: MemberId, key: &RecordKey) {
         let Some(backlog) = self.by_owner.get_mut(&owner) else {
             return;
         };

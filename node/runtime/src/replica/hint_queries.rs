@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use quorate_gossip::Instant;
 use quorate_model::storage::{RecordKey, ScanResult, format};
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 
 use super::{
     Replica,
@@ -27,7 +27,7 @@ impl Replica {
 
     /// Records that a hint was delivered as it was at `read_at`. The hint of a busy key may have changed
     /// since, and then stays.
-    pub fn mark_hint_delivered(&mut self, owner: NodeId, key: &RecordKey, read_at: Instant) {
+    pub fn mark_hint_delivered(&mut self, owner: MemberId, key: &RecordKey, read_at: Instant) {
         self.hints.mark_delivered(owner, key, read_at);
     }
 

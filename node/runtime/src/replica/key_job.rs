@@ -15,7 +15,7 @@ use quorate_model::{
         strong::Round,
     },
 };
-use quorate_ring::{ClusterVersion, NodeId, NodeUuid};
+use quorate_ring::{ClusterVersion, MemberId, NodeUuid};
 use smallvec::SmallVec;
 
 use super::{
@@ -110,11 +110,11 @@ pub enum JobRequester {
     /// One of a background operation's many jobs, with its index. Its record bypasses the cache.
     BulkItem(OpHandle, u32),
     /// A peer, with the id of the request to which the result belongs.
-    Peer(NodeId, RpcId),
+    Peer(MemberId, RpcId),
     /// A peer's read, with the conditions under which the response may omit data.
-    PeerRead(NodeId, RpcId, ReadReplyOptions),
+    PeerRead(MemberId, RpcId, ReadReplyOptions),
     /// A peer that lacks the base of a delta, and gets the whole record instead.
-    LaggingPeer(NodeId, RpcId),
+    LaggingPeer(MemberId, RpcId),
     /// An anti-entropy task: a comparison of Merkle trees, started by this node or by a peer.
     AntiEntropy(u64),
     /// A request for all hints that this node keeps of one key.
@@ -124,7 +124,7 @@ pub enum JobRequester {
     /// Background expiry and cleanup, with the index of the due-work row in the current step.
     Expiry(usize),
     /// A peer that acts as Paxos proposer for a strongly consistent key.
-    Proposer(NodeId, RpcId),
+    Proposer(MemberId, RpcId),
     /// No recipient: a repair in the background.
     Nobody,
 }
@@ -168,7 +168,7 @@ impl JobRequester {
 
     /// Returns the peer that counts this job's result towards a write quorum, and the id of its
     /// request.
-    pub const fn peer_awaiting_ack(self) -> Option<(NodeId, RpcId)> {
+    pub const fn peer_awaiting_ack(self) -> Option<(MemberId, RpcId)> {
         match self {
             Self::Peer(node, id) | Self::Proposer(node, id) => Some((node, id)),
             Self::Op(_)

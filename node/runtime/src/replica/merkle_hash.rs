@@ -14,7 +14,7 @@ use quorate_model::{
     storage::{RecordKey, format, merkle_trie::MerkleDepth},
     versions::{ContextMacKey, HlcTimestamp, VersionSet, codec},
 };
-use quorate_ring::{NodeId, NodeUuid};
+use quorate_ring::{MemberId, NodeUuid};
 use twox_hash::XxHash3_64;
 
 use super::local_record::{LocalRecord, PriorState, StoredRecord};
@@ -27,7 +27,7 @@ const INLINE_VALUE_BYTES_MAX: usize = 512;
 /// Hashes records with a secret of the cluster.
 pub struct RecordHasher {
     secret: [u8; HASH_SECRET_BYTES],
-    me: NodeId,
+    me: MemberId,
     scratch: BytesMut,
 }
 
@@ -39,7 +39,7 @@ impl fmt::Debug for RecordHasher {
 
 impl RecordHasher {
     /// Derives the hash secret from the cluster's key, so that all nodes hash a sound record alike.
-    pub fn new(cluster: &ContextMacKey, me: NodeId) -> Self {
+    pub fn new(cluster: &ContextMacKey, me: MemberId) -> Self {
         let mut secret = [0; HASH_SECRET_BYTES];
         cluster.derive_secret("leaf hashes", &mut secret);
         Self { secret, me, scratch: BytesMut::new() }
@@ -203,7 +203,7 @@ mod tests {
     /// Stored hashes, and those of other nodes, may have been computed by the other library.
     #[test]
     fn both_xxh3_libraries_agree() {
-        let secret = RecordHasher::new(&ContextMacKey::new([1; 32]), NodeId::new(1)).secret;
+        let secret = RecordHasher::new(&ContextMacKey::new([1; 32]), MemberId::new(1)).secret;
         let input: Vec<u8> = secret.iter().cycle().skip(7).take(5_000).copied().collect();
         for length in 0..input.len() {
             let expected = xxhash_rust::xxh3::xxh3_64_with_secret(&input[..length], &secret);

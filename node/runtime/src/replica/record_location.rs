@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use quorate_model::{key::RecordKey, storage::Table};
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 
 /// One copy of a record on this node. A plain [`RecordKey`] converts to the node's own copy.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -14,7 +14,7 @@ pub struct Location {
     /// The key of the record, which is the same for the node's own copy and for hints.
     pub key: RecordKey,
     /// The replica that a hint is meant for. None for this node's own record.
-    pub hint_for: Option<NodeId>,
+    pub hint_for: Option<MemberId>,
 }
 
 impl Location {
@@ -24,7 +24,7 @@ impl Location {
     }
 
     /// Returns the location of the hint that this node keeps for `owner`.
-    pub const fn hint_for_owner(key: RecordKey, owner: NodeId) -> Self {
+    pub const fn hint_for_owner(key: RecordKey, owner: MemberId) -> Self {
         Self { key, hint_for: Some(owner) }
     }
 

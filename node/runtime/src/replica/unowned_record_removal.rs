@@ -11,7 +11,7 @@ use quorate_model::storage::{
     RecordKey, Table, Write, format,
     stale_record_quarantine::{self, QuarantineKey},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_wire::QuarantineReason;
 
 use super::{
@@ -58,7 +58,7 @@ impl Replica {
     }
 
     /// Returns the peers' write requests that this replica has accepted but not yet acknowledged.
-    pub fn unacked_peer_writes(&self) -> Vec<(NodeId, RpcId)> {
+    pub fn unacked_peer_writes(&self) -> Vec<(MemberId, RpcId)> {
         let mut peers = Vec::new();
         for entry in self.active_keys.values() {
             let queued = entry.queue.iter().filter(|(_, job)| is_peer_write_job(job));

@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     context::SharedState,
-    fixtures::{node_id, sent_messages, shared_state},
+    fixtures::{member_id, sent_messages, shared_state},
     message::{
         Message,
         maintenance::{DiscardQuarantined, MaintenanceMessage},
@@ -18,19 +18,19 @@ const PAUSE: Duration = Duration::from_millis(10);
 fn pending_round() -> (SharedState, ScatterGather<DiscardQuarantined>) {
     let mut shared = shared_state(4);
     let mut gather = ScatterGather::new(OPERATION);
-    gather.call_all(&mut shared.cx(), [node_id(2), node_id(3)], &CALL);
+    gather.call_all(&mut shared.cx(), [member_id(2), member_id(3)], &CALL);
     gather.start_resend_timer(&shared.cx(), ResendTimer::new(PAUSE));
-    assert_eq!(recipients(&mut shared), [node_id(2), node_id(3)]);
+    assert_eq!(recipients(&mut shared), [member_id(2), member_id(3)]);
     (shared, gather)
 }
 
-fn recipients(shared: &mut SharedState) -> Vec<NodeId> {
+fn recipients(shared: &mut SharedState) -> Vec<MemberId> {
     sent_messages(&mut shared.out).into_iter().map(|(to, _)| to).collect()
 }
 
 fn reply(from: usize, id: RpcId, count: u64) -> Reply {
     let body = MaintenanceMessage::Discarded { count };
-    Reply { from: node_id(from), id, body: ReplyBody::Message(Message::Maintenance { id, body }) }
+    Reply { from: member_id(from), id, body: ReplyBody::Message(Message::Maintenance { id, body }) }
 }
 
 #[test]
@@ -39,8 +39,8 @@ fn gather_ignores_duplicate_and_unrequested_replies() {
     for (from, count) in [(2, 7), (2, 8), (4, 9)] {
         gather.unpack_and_record_reply(&mut shared.cx(), reply(from, gather.id, count));
     }
-    assert!(gather.pending_nodes().eq([node_id(3)]));
-    assert_eq!(gather.take_responses(), LiteMap::from_iter([(node_id(2), 7)]));
+    assert!(gather.pending_nodes().eq([member_id(3)]));
+    assert_eq!(gather.take_responses(), LiteMap::from_iter([(member_id(2), 7)]));
 }
 
 #[test]
@@ -60,11 +60,11 @@ fn gather_ignores_replies_from_earlier_rounds() {
     assert_eq!(OpHandle::from_rpc_id(secondary), OPERATION);
     for _ in 0..1_000 {
         gather.begin_next_round();
-        gather.call(cx, node_id(2), CALL);
+        gather.call(cx, member_id(2), CALL);
         gather.unpack_and_record_reply(cx, reply(2, first, 1));
         gather.unpack_and_record_reply(cx, reply(2, secondary, 2));
         gather.unpack_and_record_reply(cx, reply(2, gather.id, 3));
-        assert_eq!(gather.response(node_id(2)), Some(&3));
+        assert_eq!(gather.response(member_id(2)), Some(&3));
         assert_eq!(OpHandle::from_rpc_id(gather.id), OPERATION);
     }
 }
@@ -80,19 +80,19 @@ fn gather_resends_with_backoff_until_response_is_recorded() {
         gather.resend_if_due(&mut shared.cx());
         resent.extend(recipients(&mut shared).into_iter().map(|to| (pauses, to)));
     }
-    assert_eq!(resent, [1, 3, 7].map(|pauses| (pauses, node_id(3))));
+    assert_eq!(resent, [1, 3, 7].map(|pauses| (pauses, member_id(3))));
 }
 
 #[test]
 fn gather_resends_pending_call_after_stale_epoch() {
     let (mut shared, mut gather) = pending_round();
-    gather.record_response(node_id(2), 0);
+    gather.record_response(member_id(2), 0);
     for from in 2..=4 {
         let mut rejection = reply(from, gather.id, 0);
         rejection.body = ReplyBody::StaleEpoch;
         gather.unpack_and_record_reply(&mut shared.cx(), rejection);
     }
-    assert_eq!(recipients(&mut shared), [node_id(3)]);
+    assert_eq!(recipients(&mut shared), [member_id(3)]);
     assert!(!gather.is_complete());
 }
 

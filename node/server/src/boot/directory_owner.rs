@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use quorate_core::node::{META_CONFIG_KEY, META_MEMBERS_KEY};
 use quorate_model::storage::data_dir_identity::{Identity, IdentityError, META_IDENTITY_KEY};
-use quorate_ring::{ClusterConfig, Member, NodeId, Ring};
+use quorate_ring::{ClusterConfig, Member, MemberId, Ring};
 use quorate_runtime::cluster::pending_members::records_from_bytes;
 
 use super::bootstrap::META_INITIAL_RING_KEY;
@@ -37,7 +37,7 @@ pub(super) fn check(
 }
 
 /// Looks for a member's name in the metadata. The identity has only the id, which is a hash of the name.
-fn member_name(id: NodeId, get: impl Fn(&[u8]) -> Option<Bytes>) -> Option<String> {
+fn member_name(id: MemberId, get: impl Fn(&[u8]) -> Option<Bytes>) -> Option<String> {
     let in_config = || {
         let config = ClusterConfig::from_bytes(&get(META_CONFIG_KEY)?).ok()?;
         config.member(id).map(|member| member.name.clone())
@@ -48,7 +48,7 @@ fn member_name(id: NodeId, get: impl Fn(&[u8]) -> Option<Bytes>) -> Option<Strin
     };
     let outside_ring = || {
         let records = records_from_bytes(&get(META_MEMBERS_KEY)?)?;
-        records.into_iter().map(|record| record.name).find(|name| NodeId::from_name(name) == id)
+        records.into_iter().map(|record| record.name).find(|name| MemberId::from_name(name) == id)
     };
     in_config().or_else(in_initial_ring).or_else(outside_ring)
 }

@@ -27,7 +27,7 @@ use quorate_model::{
     },
     versions::ContextMacKey,
 };
-use quorate_ring::{Member, NodeId, NodeUuid, Ring, RingDecodeError, Shard};
+use quorate_ring::{Member, MemberId, NodeUuid, Ring, RingDecodeError, Shard};
 use quorate_runtime::{
     cluster::pending_members::{JoinResponse, MemberRecord, records_from_bytes, records_to_bytes},
     effect::node_io::{HostStatus, MembersKnownAtStartup},
@@ -299,7 +299,7 @@ impl NodeStartup<'_> {
         let mut node = Node::new(options, clock.now())
             .map_err(|error| ServeError::store_failure(dir, &error))?;
         for name in &config.bootstrap_without {
-            node.bootstrap_without(NodeId::from_name(name));
+            node.bootstrap_without(MemberId::from_name(name));
         }
         if is_first && !config.bootstrap_without.is_empty() {
             tracing::warn!(
@@ -377,7 +377,7 @@ fn establish_data_dir_identity(
     config: &NodeConfig,
     engine: &mut DiskEngine,
     cluster: u128,
-    node: NodeId,
+    node: MemberId,
     opened: &OpenReport,
     extra_writes: Vec<Write>,
     clock: Clock,

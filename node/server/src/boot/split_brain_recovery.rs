@@ -20,7 +20,7 @@ use quorate_model::{
         stale_record_quarantine::{self, QUARANTINE_PREFIX},
     },
 };
-use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Ring, ShardCount};
+use quorate_ring::{ClusterConfig, MemberId, NodeUuid, Ring, ShardCount};
 use quorate_runtime::cluster::pending_members::JoinResponse;
 use quorate_store::{DiskEngine, Engine as _, SyncMode};
 use quorate_wire::QuarantineReason;
@@ -217,7 +217,7 @@ fn finish_recovery(dir: &Path, file: &Path, keeps_cluster: bool) -> Result<(), S
 /// itself.
 fn check_join_response(
     join_response: &JoinResponse,
-    me: NodeId,
+    me: MemberId,
     claim: &EarlierClusterClaim,
 ) -> Result<(), String> {
     let config = Ring::from_bytes(&join_response.ring)

@@ -4,7 +4,7 @@
 //! time. This needs no messages, and a member that is down delays no other. A shard shares its keys only with
 //! the same shard of other nodes, so it takes turns only with those.
 
-use quorate_ring::{NodeId, Ring};
+use quorate_ring::{MemberId, Ring};
 
 /// The length of a turn, in milliseconds.
 const PAUSE_TURN_MS: u64 = 20_000;
@@ -14,7 +14,7 @@ const PAUSE_START_WINDOW_MS: u64 = 5_000;
 const TURNS_PER_CYCLE_MAX: usize = 6;
 
 /// True if the node `me` may begin a pause at `time_ms`, in Unix milliseconds.
-pub(crate) fn is_turn_to_pause_store(ring: &Ring, me: NodeId, time_ms: u64) -> bool {
+pub(crate) fn is_turn_to_pause_store(ring: &Ring, me: MemberId, time_ms: u64) -> bool {
     let Some(own) = ring.member(me) else {
         return true;
     };

@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_gossip::{Instant, MemberState};
-use quorate_ring::{NodeId, Shard};
+use quorate_ring::{MemberId, Shard};
 use quorate_wire::{NodeState, by_node::ClusterReport};
 
 use super::Host;
@@ -42,7 +42,7 @@ impl Host {
         let rtt = links.filter_map(|link| link.round_trip_time());
         let rtt = rtt.map(|(name, rtt)| (name, rtt.as_secs_f64())).collect();
         let (hints, hint_bytes_max) = node.state_view().hints_by_owner();
-        let name = |id| node.state_view().node_name(id);
+        let name = |id| node.state_view().member_name(id);
         self.metrics.hints.update_gauges(&hints, hint_bytes_max, &name);
         let findings = i64::try_from(inner.disk.evidence.findings);
         self.metrics.corruption_findings.set(findings.unwrap_or(i64::MAX));
@@ -50,7 +50,7 @@ impl Host {
         self.metrics.cluster.update_gauges(&ClusterGaugeSnapshot {
             config: &config,
             are_peers_upgraded,
-            me: NodeId::from_name(&self.name),
+            me: MemberId::from_name(&self.name),
             placements: &placements,
             site_lags: &site_lags,
             gc_blocker,
@@ -121,12 +121,12 @@ impl Host {
                     continue;
                 }
                 let state = view.member_state(member.id).unwrap_or(MemberState::Up);
-                let worst = worst_states.entry(member.id.machine()).or_insert(0);
+                let worst = worst_states.entry(member.id.node()).or_insert(0);
                 *worst = (state as usize - MemberState::Up as usize).max(*worst);
             }
             let members =
                 [0, 1, 2].map(|state| worst_states.values().filter(|it| **it == state).count());
-            let unreachable = view.unreachable_members().into_iter().map(NodeId::machine);
+            let unreachable = view.unreachable_members().into_iter().map(MemberId::node);
             GaugeSnapshot {
                 in_flight: inner.node.state_view().requests_in_flight(),
                 epoch: inner.node.state_view().config().epoch.get(),

@@ -11,7 +11,7 @@ use std::{
 
 use quorate_client::tls::Identity;
 use quorate_model::format_gate;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_store::EngineKind;
 use quorate_wire::{ConditionKind, NodeCondition};
 use rustls::{
@@ -165,7 +165,7 @@ impl HealthMonitor {
             .cluster_config()
             .voters
             .iter()
-            .any(|voter| voter.node != NodeId::from_name(name));
+            .any(|voter| voter.node != MemberId::from_name(name));
         // Peers disconnect a node whose own certificate has expired. They do not check the CA's expiry.
         let mut all = Vec::from_iter(own.map(|own| NodeCondition {
             critical: has_peers && own.kind == ConditionKind::CertificateExpired,

@@ -3,7 +3,7 @@
 //! A node with an empty data directory builds its first ring from `[[members]]`. If that list is wrong, the
 //! node has a ring that no member shares, and several such nodes could even form a second cluster.
 
-use quorate_ring::{ClusterConfig, Member, NodeId, Ring};
+use quorate_ring::{ClusterConfig, Member, MemberId, Ring};
 use quorate_runtime::cluster::{has_formed, pending_members::JoinResponse};
 
 use super::{Host, split_brain::SelfEvictionReason};
@@ -37,7 +37,7 @@ pub(crate) fn ring_differences(ours: &Ring, theirs: &Ring) -> Vec<String> {
 /// ring from the others, so it needs no correct list.
 pub(crate) fn is_current_member(name: &str, response: &JoinResponse) -> bool {
     let current = ClusterConfig::from_bytes(&response.config);
-    current.is_ok_and(|current| current.member(NodeId::from_name(name)).is_some())
+    current.is_ok_and(|current| current.member(MemberId::from_name(name)).is_some())
 }
 
 /// Explains what node `name` must change, if the member that sent `response` has another initial ring than

@@ -11,7 +11,7 @@ use std::{
 };
 
 use quorate_gossip::Instant;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     effect::node_io::ClockReading,
     message::{Message, Principal, batch},
@@ -113,7 +113,7 @@ impl Host {
     }
 
     /// Passes the messages of one peer to the node.
-    pub(crate) fn on_peer_messages(&self, frames: impl IntoIterator<Item = Frame>, from: NodeId) {
+    pub(crate) fn on_peer_messages(&self, frames: impl IntoIterator<Item = Frame>, from: MemberId) {
         let mut messages = Vec::new();
         for frame in frames {
             let decoded = decode_peer_messages(&frame, &self.metrics);

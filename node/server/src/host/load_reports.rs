@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_ring::{MachineId, NodeId, Shard};
+use quorate_ring::{MemberId, NodeId, Shard};
 use quorate_runtime::message::{ClientTrafficReport, Message, TrafficClass};
 use tokio::time::sleep;
 
@@ -20,7 +20,7 @@ impl Host {
             let ended = (self.cluster_or_wall_ms() / 1_000).saturating_sub(1);
             let load = &self.metrics.load;
             let mut report = load.take_report(ended);
-            self.record_traffic_report(NodeId::from_name(&self.name), &report);
+            self.record_traffic_report(MemberId::from_name(&self.name), &report);
             let empty = ClientTrafficReport { second: ended, ..ClientTrafficReport::default() };
             let is_empty = report == empty;
             let watchers =
@@ -39,7 +39,7 @@ impl Host {
     }
 
     /// Returns each reachable peer with its link, and whether it is a neighbour.
-    fn reachable_links(&self) -> Vec<(NodeId, Arc<Link>, bool)> {
+    fn reachable_links(&self) -> Vec<(MemberId, Arc<Link>, bool)> {
         let links = self.peer_links().into_iter();
         let inner = self.lock_state();
         let view = inner.node.state_view();
@@ -47,7 +47,7 @@ impl Host {
         reached.map(|(peer, link)| (peer, link, view.is_gossip_neighbour(peer))).collect()
     }
 
-    pub(super) fn record_traffic_report(&self, from: NodeId, report: &ClientTrafficReport) {
+    pub(super) fn record_traffic_report(&self, from: MemberId, report: &ClientTrafficReport) {
         let now = self.cluster_or_wall_ms() / 1_000;
         self.metrics.load.record_report(now, from, report);
         if !report.is_dashboard_open {
@@ -72,9 +72,9 @@ impl Host {
     }
 
     /// The names of all nodes, with their ids.
-    pub(crate) fn node_names(&self) -> Vec<(MachineId, String)> {
+    pub(crate) fn node_names(&self) -> Vec<(NodeId, String)> {
         let members = self.lock_state().node.state_view().members().into_iter();
         let nodes = members.filter(|member| member.shard == Shard::FIRST);
-        nodes.map(|node| (node.id.machine(), node.name)).collect()
+        nodes.map(|node| (node.id.node(), node.name)).collect()
     }
 }

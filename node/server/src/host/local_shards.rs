@@ -16,7 +16,7 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use quorate_model::format_gate;
-use quorate_ring::{ClusterConfig, NodeId, Phase, Ring, Shard, ShardCount, Token};
+use quorate_ring::{ClusterConfig, MemberId, Phase, Ring, Shard, ShardCount, Token};
 use quorate_wire::{NodeCondition, Request};
 use tokio::{net::TcpStream, runtime::Handle, time::sleep};
 use tokio_util::task::TaskTracker;
@@ -28,7 +28,7 @@ const CLUSTER_VERSION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What a shard knows of the other shards of its process, and what they may read of it without a lock.
 pub(super) struct LocalShards {
-    me: NodeId,
+    me: MemberId,
     pub(super) shard: Shard,
     runtime: Handle,
     /// All shards of the process, in order.
@@ -47,7 +47,7 @@ impl LocalShards {
     /// Must be called on the runtime of the member `name`.
     pub(super) fn new(name: &str, ring: &Ring) -> Self {
         Self {
-            me: NodeId::from_name(name),
+            me: MemberId::from_name(name),
             shard: Shard::split_member_name(name).1,
             runtime: Handle::current(),
             hosts: OnceLock::new(),

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use quorate_ring::{Member, NodeId, RingEpoch, Shard};
+use quorate_ring::{Member, MemberId, RingEpoch, Shard};
 use quorate_runtime::cluster::pending_members::JoinResponse;
 use quorate_wire::{ErrorBody, ErrorCode};
 
@@ -15,7 +15,7 @@ use crate::net::{advertised_address::check_reachable_from, peer_link::Link};
 
 impl Host {
     /// Returns the outgoing connection to a peer.
-    pub(crate) fn find_peer_link(&self, node: NodeId) -> Option<Arc<Link>> {
+    pub(crate) fn find_peer_link(&self, node: MemberId) -> Option<Arc<Link>> {
         self.lock_state().links.get(&node).cloned()
     }
 
@@ -54,7 +54,7 @@ impl Host {
     pub(crate) fn epoch_if_member(&self) -> Option<RingEpoch> {
         let inner = self.lock_state();
         let config = inner.node.state_view().config();
-        config.member(NodeId::from_name(&self.name)).map(|_| config.epoch)
+        config.member(MemberId::from_name(&self.name)).map(|_| config.epoch)
     }
 
     /// Rejects the join request of a node that is a member in a configuration that this node has not reached.
@@ -129,7 +129,7 @@ impl Host {
     }
 
     /// Handles the response of member `from` to a repeated join request.
-    pub(crate) fn on_join_response(&self, from: NodeId, response: &JoinResponse) {
+    pub(crate) fn on_join_response(&self, from: MemberId, response: &JoinResponse) {
         if self.is_retired(from) || self.stop_if_initial_members_differ(response) {
             return;
         }
@@ -163,34 +163,34 @@ impl Host {
     /// True for a node that has joined the cluster, but has not been given partitions of the ring yet.
     pub(crate) fn has_yet_to_join_ring(&self) -> bool {
         let inner = self.lock_state();
-        let member = inner.node.state_view().config().member(NodeId::from_name(&self.name));
+        let member = inner.node.state_view().config().member(MemberId::from_name(&self.name));
         member.is_none() && !inner.node.state_view().has_left_ring()
     }
 
     /// True while this node is not yet staged or has been removed, and so may only send join requests.
     pub(crate) fn is_unstaged_or_removed(&self) -> bool {
-        self.lock_state().node.state_view().awaits_join_approval(NodeId::from_name(&self.name))
+        self.lock_state().node.state_view().awaits_join_approval(MemberId::from_name(&self.name))
     }
 
     /// True if `node` waits to be staged, and was never removed.
-    pub(crate) fn is_peer_join_pending(&self, node: NodeId) -> bool {
+    pub(crate) fn is_peer_join_pending(&self, node: MemberId) -> bool {
         let inner = self.lock_state();
         let view = inner.node.state_view();
         view.awaits_join_approval(node) && !view.config().removed.contains(&node)
     }
 
     /// True if `node` has left the ring and handed off all its data.
-    pub(super) fn is_retired(&self, node: NodeId) -> bool {
+    pub(super) fn is_retired(&self, node: MemberId) -> bool {
         self.lock_state().node.state_view().is_retired(node)
     }
 
     /// True if the configuration lists `node` as removed.
-    pub(crate) fn is_removed(&self, node: NodeId) -> bool {
+    pub(crate) fn is_removed(&self, node: MemberId) -> bool {
         self.lock_state().node.state_view().config().removed.contains(&node)
     }
 
     /// Waits until `node` is no longer a peer. A change of its address does not end the wait.
-    pub(crate) async fn wait_until_peer_removed(&self, node: NodeId) {
+    pub(crate) async fn wait_until_peer_removed(&self, node: MemberId) {
         while let Some(link) = self.find_peer_link(node) {
             link.wait_until_replaced().await;
         }

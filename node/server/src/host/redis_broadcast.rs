@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::message::{Message, TrafficClass};
 
 use super::Host;
@@ -19,13 +19,13 @@ use crate::net::peer_link::Link;
 const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The function that takes the broadcasts of peers. A node without a Redis interface has none.
-pub(super) type BroadcastHandler = OnceLock<Box<dyn Fn(NodeId, Bytes) + Send + Sync>>;
+pub(super) type BroadcastHandler = OnceLock<Box<dyn Fn(MemberId, Bytes) + Send + Sync>>;
 
 impl Host {
     /// Registers `receive` for broadcasts from peers. It must not block. Later calls are ignored.
     pub(crate) fn set_broadcast_handler(
         &self,
-        receive: impl Fn(NodeId, Bytes) + Send + Sync + 'static,
+        receive: impl Fn(MemberId, Bytes) + Send + Sync + 'static,
     ) {
         self.broadcast_handler.get_or_init(|| Box::new(receive));
     }
@@ -33,7 +33,7 @@ impl Host {
     /// Consumes Redis broadcasts and load reports. Returns any other message, for the state machine.
     pub(super) fn consume_broadcast_or_load_report(
         &self,
-        from: NodeId,
+        from: MemberId,
         message: Message,
     ) -> Option<Message> {
         if matches!(message, Message::Load(_) | Message::Redis { .. }) && self.is_retired(from) {
@@ -76,14 +76,14 @@ impl Host {
     }
 
     /// Must be called on the first shard.
-    fn links_to_other_nodes(&self) -> Vec<(NodeId, Arc<Link>)> {
+    fn links_to_other_nodes(&self) -> Vec<(MemberId, Arc<Link>)> {
         let mut links = self.peer_links();
         links.retain(|(_, link)| link.leads_to_first_shard());
         links
     }
 
     /// Returns the links to the peers that serve clients.
-    pub(super) fn peer_links(&self) -> Vec<(NodeId, Arc<Link>)> {
+    pub(super) fn peer_links(&self) -> Vec<(MemberId, Arc<Link>)> {
         let inner = self.lock_state();
         let view = inner.node.state_view();
         let links = inner.links.iter().filter(|(peer, _)| !view.is_retired(**peer));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_core::node::StateView;
-use quorate_ring::{Member, NodeId, Shard};
+use quorate_ring::{Member, MemberId, Shard};
 use quorate_runtime::{cluster::buckets::Bucket, message::ClientProtocol};
 use quorate_wire::BucketInfo;
 
@@ -100,7 +100,7 @@ impl Host {
     /// True if clients may send their tokens to this member: it is admitted, and the certificate that it last
     /// presented is still valid.
     fn is_member_with_valid_cert(&self, name: &str) -> bool {
-        if self.is_retired(NodeId::from_name(name)) {
+        if self.is_retired(MemberId::from_name(name)) {
             return false;
         }
         if name == self.name {
@@ -108,7 +108,7 @@ impl Host {
         }
         // An unadmitted node has no link.
         let peer =
-            self.find_peer_link(NodeId::from_name(name)).and_then(|link| link.peer_certificate());
+            self.find_peer_link(MemberId::from_name(name)).and_then(|link| link.peer_certificate());
         peer.is_some_and(|peer| self.check_expiry_and_revocation(&peer).is_ok())
     }
 

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::cluster::{
     double_bootstrap::{EarlierClusterReporterKind, detect_double_bootstrap},
     has_formed,
@@ -105,7 +105,7 @@ impl Host {
         // Before its cluster has formed, a node knows only its own configuration file, which may be wrong.
         // Its claim would stop a running cluster of one node.
         let directory = |name: &str| {
-            config.voter_data_dir_id(NodeId::from_name(name)).filter(|_| has_formed(&config))
+            config.voter_data_dir_id(MemberId::from_name(name)).filter(|_| has_formed(&config))
         };
         PeerHello {
             process: self.process.id,
@@ -128,7 +128,7 @@ impl Host {
         let me = self.lock_state().node.state_view().own_data_directory_id();
         let config = self.cluster_config();
         let credential = caller.principal.credential;
-        let id = NodeId::from_name(name);
+        let id = MemberId::from_name(name);
         let expected = hello.expected_directory;
         let Some(kind) = expected.and_then(|uuid| detect_double_bootstrap(&config, me, id, uuid))
         else {
@@ -191,18 +191,18 @@ impl Host {
     }
 
     /// False once `peer` has not responded to heartbeats for a few seconds.
-    pub(crate) fn is_peer_reachable(&self, peer: NodeId) -> bool {
+    pub(crate) fn is_peer_reachable(&self, peer: MemberId) -> bool {
         self.lock_state().node.state_view().can_reach(peer)
     }
 
     /// True if gossip sees `peer` running, as a process other than the one that has sent `hello`.
-    pub(crate) fn gossip_reports_other_process(&self, peer: NodeId, hello: &PeerHello) -> bool {
+    pub(crate) fn gossip_reports_other_process(&self, peer: MemberId, hello: &PeerHello) -> bool {
         let running = self.lock_state().node.state_view().peer_gossip_process_id(peer);
         running.is_some_and(|running| running != hello.process_identity)
     }
 
     /// Notifies the node that a new process of `peer` was admitted.
-    pub(crate) fn on_new_peer_process(&self, peer: NodeId, hello: &PeerHello) {
+    pub(crate) fn on_new_peer_process(&self, peer: MemberId, hello: &PeerHello) {
         self.apply_inputs_and_send_outputs(|inner, now| {
             inner.node.confirm_peer_address(now, peer, &hello.address);
         });

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use quorate_gossip::{Event as Membership, MemberState};
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::effect::observability_event::Event;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -14,8 +14,8 @@ use super::metrics::Metrics;
 #[expect(clippy::too_many_lines, reason = "one arm for each event")]
 pub(crate) fn report_event(
     event: &Event,
-    name: &dyn Fn(NodeId) -> String,
-    is_former_member: &dyn Fn(NodeId) -> bool,
+    name: &dyn Fn(MemberId) -> String,
+    is_former_member: &dyn Fn(MemberId) -> bool,
     metrics: &Metrics,
 ) {
     match event {
@@ -135,7 +135,7 @@ pub(crate) fn report_event(
 }
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "the caller reports the other events")]
-fn report_background_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
+fn report_background_event(event: &Event, name: &dyn Fn(MemberId) -> String, metrics: &Metrics) {
     match event {
         Event::ReplicasCompared { peer, agreed, moved_keys, moved_bytes } => {
             metrics.background.count_tree_comparison(*agreed, *moved_keys, *moved_bytes);
@@ -190,7 +190,7 @@ fn report_background_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
 }
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "the caller reports the other events")]
-fn report_hint_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
+fn report_hint_event(event: &Event, name: &dyn Fn(MemberId) -> String, metrics: &Metrics) {
     match event {
         Event::FallbackUsed { owner, fallback: holder } => {
             metrics.hints.count_stored();
@@ -239,7 +239,7 @@ fn report_rebuild_event(event: &Event, metrics: &Metrics) {
 
 /// Logs and counts garbage collection events, including the reasons why tombstones cannot be purged yet.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the caller reports the rest")]
-fn report_gc_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
+fn report_gc_event(event: &Event, name: &dyn Fn(MemberId) -> String, metrics: &Metrics) {
     match event {
         Event::GarbageCollected { is_purged: gone, key, .. } => {
             metrics.background.count_gc_result(*gone);

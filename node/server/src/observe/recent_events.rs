@@ -16,7 +16,7 @@ use std::sync::{
 use lru::LruCache;
 use quorate_gossip::{Event as Membership, MemberState};
 use quorate_model::storage::RecordKey;
-use quorate_ring::{NodeId, Shard};
+use quorate_ring::{MemberId, Shard};
 use quorate_runtime::{
     effect::{observability_event::Event, request_tracking::timeline::names_bucket},
     message::BucketId,
@@ -75,7 +75,7 @@ pub(crate) struct LaterEvents {
 
 /// Translates the ids of nodes and buckets to names.
 pub(crate) struct IdToNameLookup<'a> {
-    pub(crate) node: &'a dyn Fn(NodeId) -> String,
+    pub(crate) node: &'a dyn Fn(MemberId) -> String,
     pub(crate) bucket: &'a dyn Fn(BucketId) -> Option<String>,
 }
 
@@ -354,7 +354,7 @@ mod tests {
             }
         }
         recent_events.record(
-            &Event::GapRefillBlocked { node: NodeId::new(1) },
+            &Event::GapRefillBlocked { node: MemberId::new(1) },
             &names,
             "n1/1",
             || 0,

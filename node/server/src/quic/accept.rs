@@ -14,7 +14,7 @@ use quorate_client::{
     transport::{self, close},
 };
 use quorate_model::format_gate;
-use quorate_ring::{ClusterVersion, DEFAULT_SITE_NAME, NodeId};
+use quorate_ring::{ClusterVersion, DEFAULT_SITE_NAME, MemberId};
 use quorate_runtime::message::Principal;
 use quorate_wire::{FrameReader, Hello, HelloReply, Limit};
 use tokio::time::timeout;
@@ -76,7 +76,7 @@ pub(crate) fn server_config(
 #[derive(Clone)]
 pub(crate) struct QuicAcceptor {
     pub(crate) host: Arc<Host>,
-    pub(crate) me: NodeId,
+    pub(crate) me: MemberId,
     pub(crate) peer_processes: Arc<DuplicatePeerDetector>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
@@ -271,7 +271,7 @@ impl QuicAcceptor {
             return result.unwrap_or(Ok(())).map_err(AcceptError::Handshake);
         }
         let name = user.member_name(&hello.name);
-        let id = NodeId::from_name(name);
+        let id = MemberId::from_name(name);
         let peer = hello.peer.as_ref();
         let from = canonical_address(connection.remote_address());
         if peer.is_some_and(|peer| self.host.detect_second_cluster(name, user, from, peer)) {
@@ -346,7 +346,7 @@ impl QuicAcceptor {
         Ok(())
     }
 
-    fn reject_peer(&self, connection: &Connection, peer: NodeId) {
+    fn reject_peer(&self, connection: &Connection, peer: MemberId) {
         // `REMOVED` makes the peer request the configuration, which an unadmitted node cannot serve.
         let code = if self.host.is_removed(peer) && !self.host.is_unstaged_or_removed() {
             close::REMOVED
@@ -356,7 +356,7 @@ impl QuicAcceptor {
         connection.close(quic_close_code(code), b"not a member of the cluster");
     }
 
-    fn on_datagram(&self, from: NodeId, datagram: Bytes) {
+    fn on_datagram(&self, from: MemberId, datagram: Bytes) {
         let mut reader = FrameReader::new();
         reader.push_bytes(datagram);
         if let Ok(Some(frame)) = reader.next_frame() {
@@ -365,7 +365,7 @@ impl QuicAcceptor {
         }
     }
 
-    fn spawn_peer_stream(&self, connection: &Connection, from: NodeId, mut stream: FrameStream) {
+    fn spawn_peer_stream(&self, connection: &Connection, from: MemberId, mut stream: FrameStream) {
         let host = self.host.clone();
         let connection = connection.clone();
         stream.allow_peer_frame_size();

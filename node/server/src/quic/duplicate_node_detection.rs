@@ -17,7 +17,7 @@ use quorate_client::{
     tls::Alpn,
     transport::{Resolver, close, connect_any},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_wire::{Hello, PeerHello};
 use tokio::time::{sleep, timeout};
 
@@ -62,7 +62,7 @@ impl PeerRejection {
 /// The admitted processes of all peers that have connected.
 pub(crate) struct DuplicatePeerDetector {
     endpoint: Endpoint,
-    admitted: Mutex<BTreeMap<NodeId, PeerProcess>>,
+    admitted: Mutex<BTreeMap<MemberId, PeerProcess>>,
 }
 
 impl DuplicatePeerDetector {
@@ -70,7 +70,7 @@ impl DuplicatePeerDetector {
         Self { endpoint, admitted: Mutex::default() }
     }
 
-    fn lock_peer_processes(&self) -> MutexGuard<'_, BTreeMap<NodeId, PeerProcess>> {
+    fn lock_peer_processes(&self) -> MutexGuard<'_, BTreeMap<MemberId, PeerProcess>> {
         self.admitted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -83,7 +83,7 @@ impl DuplicatePeerDetector {
         connection: &Connection,
         hello: Option<&PeerHello>,
     ) -> Result<(), PeerRejection> {
-        let id = NodeId::from_name(name);
+        let id = MemberId::from_name(name);
         let caller = PeerProcess {
             process: hello.map(|hello| hello.process),
             address: canonical_address(connection.remote_address()),
@@ -130,7 +130,7 @@ impl DuplicatePeerDetector {
     }
 
     /// Forgets a process that has shut down, so that its successor does not wait for a probe.
-    pub(super) fn forget_stopped_process(&self, peer: NodeId, connection: &Connection) {
+    pub(super) fn forget_stopped_process(&self, peer: MemberId, connection: &Connection) {
         if let Some(ConnectionError::ApplicationClosed(closed)) = connection.close_reason()
             && closed.error_code == quic_close_code(close::SHUTDOWN)
         {

@@ -23,7 +23,7 @@ use quorate_client::{
         close, connect,
     },
 };
-use quorate_ring::{Member, NodeId, RingEpoch};
+use quorate_ring::{Member, MemberId, RingEpoch};
 use quorate_runtime::{
     cluster::pending_members::{JoinResponse, MemberRecord},
     message::wire::kind,
@@ -178,7 +178,7 @@ impl Joiner {
         &self,
         unopenable: &str,
         mut rejected: impl FnMut(String),
-        mut responded: impl FnMut(NodeId, JoinResponse),
+        mut responded: impl FnMut(MemberId, JoinResponse),
     ) -> Result<(), ServeError> {
         let request = async |address: &String| {
             let status = JoinerStatusReport {
@@ -196,7 +196,7 @@ impl Joiner {
             while let Ok(Some(response)) = timeout_at(deadline, pending.next()).await {
                 match response {
                     Ok((from, join_response)) => {
-                        responded(NodeId::from_name(&from.name), join_response);
+                        responded(MemberId::from_name(&from.name), join_response);
                     }
                     Err((address, error)) if error.is_permanent(false) => {
                         rejected(format!("{address}: {error}"));
@@ -432,7 +432,7 @@ impl Joiner {
             Ok((from, join_response)) => {
                 match (host.check_expiry_and_revocation(&from.certificate), &from.name) {
                     (Ok(()), name) if is_expected(name) => {
-                        host.on_join_response(NodeId::from_name(name), &join_response);
+                        host.on_join_response(MemberId::from_name(name), &join_response);
                         return true;
                     }
                     (Ok(()), name) => {

@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_wire::{Condition, Name, Request};
 use tokio::{
     sync::Notify,
@@ -72,7 +72,7 @@ struct ClaimTable {
 #[derive(Default)]
 struct PeerLockClaims {
     /// Each node's turn, and when its claim expires.
-    nodes: BTreeMap<NodeId, (LockQueuePosition, Instant)>,
+    nodes: BTreeMap<MemberId, (LockQueuePosition, Instant)>,
     changed: Arc<Notify>,
 }
 
@@ -100,7 +100,7 @@ impl AdvisoryLocks {
     }
 
     /// Records the claim of another node. It replaces that node's earlier claim.
-    pub(super) fn on_peer_claim(&self, from: NodeId, key: u64, turn: LockQueuePosition) {
+    pub(super) fn on_peer_claim(&self, from: MemberId, key: u64, turn: LockQueuePosition) {
         let mut table = self.lock_claim_table();
         let now = Instant::now();
         table.highest_turn = table.highest_turn.max(turn.number);
@@ -117,7 +117,7 @@ impl AdvisoryLocks {
     }
 
     /// Ends the claim of another node.
-    pub(super) fn on_peer_release(&self, from: NodeId, key: u64) {
+    pub(super) fn on_peer_release(&self, from: MemberId, key: u64) {
         let mut table = self.lock_claim_table();
         if let Some(claims) = table.keys.get_mut(&key) {
             claims.nodes.remove(&from);
@@ -232,7 +232,7 @@ mod tests {
         KeyAccessKind::Read { conflicts: CONFLICTS_BEFORE_LOCK_CLAIM };
 
     /// The turns of one node, and the broadcasts that it has sent.
-    struct TestNode(NodeId, AdvisoryLocks, mpsc::Receiver<Broadcast>);
+    struct TestNode(MemberId, AdvisoryLocks, mpsc::Receiver<Broadcast>);
 
     impl TestNode {
         fn new(name: &str) -> Self {
@@ -240,7 +240,7 @@ mod tests {
             let mut contention =
                 AdvisoryLocks::new(move |broadcast| sender.send(broadcast).unwrap());
             contention.claim_ttl = Duration::from_hours(1);
-            Self(NodeId::from_name(name), contention, sent)
+            Self(MemberId::from_name(name), contention, sent)
         }
 
         fn contender(&self, tiebreak: u64) -> KeyLockHandle<'_> {

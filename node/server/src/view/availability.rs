@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_model::quorum::{Quorum, QuorumSettings, SloppyFallbacks, Threshold};
-use quorate_ring::{Member, NodeId, Partition, Ring};
+use quorate_ring::{Member, MemberId, Partition, Ring};
 use quorate_wire::{
     BucketInfo, ConditionKind, Mode, NodeStatus,
     by_node::{ClusterReport, NodeReport, ShardReport},
@@ -54,20 +54,20 @@ impl<'a> UsableNodes<'a> {
         }
     }
 
-    fn node_name(&self, id: NodeId) -> &str {
+    fn member_name(&self, id: MemberId) -> &str {
         self.ring.member(id).map_or("", |member| &member.name)
     }
 
-    fn node_is_available(&self, id: NodeId) -> bool {
-        !self.unavailable.contains(self.node_name(id))
+    fn node_is_available(&self, id: MemberId) -> bool {
+        !self.unavailable.contains(self.member_name(id))
     }
 
-    fn node_can_serve_reads(&self, id: NodeId) -> bool {
-        self.node_is_available(id) && !self.rebuilding.contains(self.node_name(id))
+    fn node_can_serve_reads(&self, id: MemberId) -> bool {
+        self.node_is_available(id) && !self.rebuilding.contains(self.member_name(id))
     }
 
-    fn node_can_accept_writes(&self, id: NodeId) -> bool {
-        self.node_is_available(id) && !self.disk_full.contains(self.node_name(id))
+    fn node_can_accept_writes(&self, id: MemberId) -> bool {
+        self.node_is_available(id) && !self.disk_full.contains(self.member_name(id))
     }
 
     /// True if all shards that the node `name` has in the ring are available.
@@ -161,12 +161,12 @@ impl PartitionsWithoutQuorum {
         let serving = serving.filter(|_| bucket.sloppy && !is_strong);
         let members = serving.iter().flat_map(|owners| ring.members_in_site(owners.site));
         let members: Vec<&Member> = members.collect();
-        let is_met_sloppily = |quorum: &Quorum, usable: &dyn Fn(NodeId) -> bool| {
+        let is_met_sloppily = |quorum: &Quorum, usable: &dyn Fn(MemberId) -> bool| {
             let shard = quorum.voters().find_map(|id| ring.member(id)).map(|owner| owner.shard);
             let same = members.iter().filter(|member| Some(member.shard) == shard);
             let spare =
                 same.map(|member| member.id).filter(|id| !quorum.has_voter(*id) && usable(*id));
-            let spare: Vec<NodeId> = spare.take(bucket.n.into()).collect();
+            let spare: Vec<MemberId> = spare.take(bucket.n.into()).collect();
             quorum.is_met_with_fallbacks(usable, SloppyFallbacks::Spare(&spare))
         };
         let mut missing = Self { min_replicas: usize::MAX, ..Self::default() };

@@ -13,7 +13,7 @@ use std::{
     fmt,
 };
 
-use quorate_ring::{NodeId, Phase, Ring};
+use quorate_ring::{MemberId, Phase, Ring};
 use quorate_wire::{
     BucketInfo, ConditionKind, ConnectCause, GcBlocker, NodeState, NodeStatus, RingStatus,
     by_node::{ClusterReport, NodeReport, ShardReport},
@@ -114,7 +114,7 @@ impl ClusterHealth {
     ) -> Self {
         let (status, nodes) = (&report.by_shard, &report.nodes);
         let is_member = |node: &NodeStatus| match layout {
-            Some((ring, _)) => ring.member(NodeId::from_name(&node.name)).is_some(),
+            Some((ring, _)) => ring.member(MemberId::from_name(&node.name)).is_some(),
             None => node.owned_millionths != 0,
         };
         let members: Vec<&NodeReport> = nodes.iter().filter(|node| is_member(node)).collect();

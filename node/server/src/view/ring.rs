@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement, Ring, SiteCounts, Token};
+use quorate_ring::{ClusterConfig, MemberId, Partition, Phase, Placement, Ring, SiteCounts, Token};
 use quorate_wire::{RingPlan, RingStatus, TransferRow};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -115,7 +115,7 @@ fn owner_names(ring: &Ring, partition: Partition, placement: Placement) -> Vec<S
     owners.iter().map(|node| node_name(ring, *node)).collect()
 }
 
-fn node_name(ring: &Ring, node: NodeId) -> String {
+fn node_name(ring: &Ring, node: MemberId) -> String {
     ring.member(node).map_or_else(|| node.to_string(), |member| member.name.clone())
 }
 
@@ -134,7 +134,7 @@ pub fn moving_partitions(config: &ClusterConfig, placements: &[Placement]) -> Ve
         return Vec::new();
     };
     let reading = config.ring_for_reads();
-    let name = |node: &NodeId| {
+    let name = |node: &MemberId| {
         let member = config.member(*node);
         member.map_or_else(|| node.to_string(), |member| member.node_name().to_owned())
     };
@@ -167,7 +167,7 @@ fn owners_of_token_range(
     partition: u32,
     count: u32,
     placement: Placement,
-) -> BTreeSet<NodeId> {
+) -> BTreeSet<MemberId> {
     let own = u64::from(ring.partitions().count());
     let at = u64::from(partition);
     let count = u64::from(count);
@@ -348,7 +348,7 @@ mod tests {
             let halves = [2 * partition, 2 * partition + 1];
             let both =
                 halves.map(|half| owners_of_token_range(&fine, half, 128, Placement::new(1)));
-            let both: BTreeSet<NodeId> = both.into_iter().flatten().collect();
+            let both: BTreeSet<MemberId> = both.into_iter().flatten().collect();
             assert_eq!(owners_of_token_range(&fine, partition, 64, Placement::new(1)), both);
             assert_eq!(
                 owners_of_token_range(&coarse, 2 * partition + 1, 128, Placement::new(1)),

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, ffi::OsString, os::unix::ffi::OsStrExt as _};
 
 use quorate_client::{Client, raw};
-use quorate_ring::{Member, NodeId, Partition, Ring, ShardCount, Token};
+use quorate_ring::{Member, MemberId, Partition, Ring, ShardCount, Token};
 use quorate_server::view::ring::{PartitionView, RingView};
 use quorate_wire::BucketInfo;
 
@@ -88,7 +88,7 @@ fn ring_lines(
 /// Returns a table of the members, with their partitions for each replication factor of the `buckets`.
 fn member_table(ring: &Ring, buckets: &[BucketInfo]) -> Vec<String> {
     // The partitions of each node, by site and number of replicas.
-    let mut owned: BTreeMap<(&str, u8), BTreeMap<NodeId, u32>> = BTreeMap::new();
+    let mut owned: BTreeMap<(&str, u8), BTreeMap<MemberId, u32>> = BTreeMap::new();
     for (site, n) in buckets.iter().flat_map(|bucket| ring.replicas_per_site(bucket.placement())) {
         owned.entry((site, n)).or_default();
     }

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use quorate_client::{Client, raw};
-use quorate_ring::{NodeId, Partition, Phase, Ring};
+use quorate_ring::{MemberId, Partition, Phase, Ring};
 use quorate_server::view::{
     availability::{PartitionsWithoutQuorum, UsableNodes, is_down_or_unresponsive},
     clocks::{clocks_prevent_confirmation, describe_clock_offset},
@@ -200,7 +200,7 @@ fn reasons_not_to_stop(
 fn unfinished_handoffs(change: &RingStatus, ring: &Ring, down: &[String]) -> Vec<String> {
     let stops =
         |shard: &str| node_of(shard) != shard && down.iter().any(|node| node == node_of(shard));
-    let has_left = |shard: &str| ring.member(NodeId::from_name(shard)).is_none();
+    let has_left = |shard: &str| ring.member(MemberId::from_name(shard)).is_none();
     let rows = change.transfers.iter().filter(|row| row.up && !row.clean);
     rows.filter(|row| stops(&row.node) && has_left(&row.node))
         .map(|row| {

@@ -1,7 +1,7 @@
 //! Decides whether a request for a strong key had to succeed.
 
 use bytes::Bytes;
-use quorate_ring::{NodeId, NodeUuid, Token};
+use quorate_ring::{MemberId, NodeUuid, Token};
 use quorate_wire::{Limit, Request, Response};
 
 use super::{
@@ -169,7 +169,7 @@ impl World {
 
     /// Returns the nodes that have been healthy, and could reach `node` and each other, since the given time.
     /// A node that has lost its data directory, or its record with this token, votes again after the repair.
-    fn healthy_voters(&self, node: usize, token: Token, since: u64) -> Vec<NodeId> {
+    fn healthy_voters(&self, node: usize, token: Token, since: u64) -> Vec<MemberId> {
         let mut healthy: Vec<usize> = Vec::new();
         for other in [node].into_iter().chain(0..self.processes.len()) {
             let healthy_since = self.health.nodes[other].since(HealthLevel::HasSpace);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_model::storage::{RecordKey, Table, format};
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     effect::observability_event::Event,
     message::{Message, RpcId, WriteAck, hint::HintMessage},
@@ -44,8 +44,8 @@ pub struct HintCounts {
 /// last resent the write to that replica.
 #[derive(Clone, Debug, Default)]
 pub struct FallbackTracker {
-    overloaded: BTreeMap<(usize, RpcId, NodeId), Option<u64>>,
-    hints_requested: BTreeSet<(usize, RpcId, NodeId)>,
+    overloaded: BTreeMap<(usize, RpcId, MemberId), Option<u64>>,
+    hints_requested: BTreeSet<(usize, RpcId, MemberId)>,
     /// When each node last rejected a hint while the hints on its disk had reached their limit.
     full_at: BTreeMap<usize, u64>,
 }
@@ -94,7 +94,7 @@ impl World {
     }
 
     /// Records that a replica reported overload. `DiskFull` and `Unregistered` do not count as overload.
-    pub(crate) fn record_overload_reply(&mut self, node: usize, from: NodeId, message: &Message) {
+    pub(crate) fn record_overload_reply(&mut self, node: usize, from: MemberId, message: &Message) {
         if let Message::Replicated { id, verdict: WriteAck::Overloaded(limit) } = message {
             if matches!(limit, Limit::DiskFull | Limit::Unregistered) {
                 self.fallbacks.overloaded.remove(&(node, *id, from));

@@ -1,7 +1,7 @@
 //! Passes each process's inputs and outputs to the quorum, forwarding, clock, timestamp and GC oracles.
 
 use quorate_core::node::Node;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::message::Message;
 use quorate_wire::Response;
 
@@ -54,7 +54,7 @@ impl World {
         &mut self,
         node: usize,
         machine: &Node,
-        to: NodeId,
+        to: MemberId,
         message: &Message,
     ) -> CheckResult {
         let me = self.processes[node].id;

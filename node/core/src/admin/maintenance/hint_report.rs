@@ -10,7 +10,7 @@ use quorate_wire::{HintStatus, HintsReport, MaintenanceReply, Response, by_node:
 pub(super) fn build_hints_report(cx: &Cx<'_>, responses: &ScatterGather<CountHints>) -> Response {
     let mut reply = HintsReport::default();
     for node in responses.called_nodes() {
-        let holder = cx.cluster.machine_name(node);
+        let holder = cx.cluster.node_name(node);
         let Some(HintCounts { complete, by_owner: totals }) = responses.response(node) else {
             reply.reasons.push(format!("{holder} is not responding"));
             reply.silent.push(holder);
@@ -23,7 +23,7 @@ pub(super) fn build_hints_report(cx: &Cx<'_>, responses: &ScatterGather<CountHin
         for (owner, totals) in totals {
             reply.kept.push(HintStatus {
                 holder: holder.clone(),
-                owner: cx.cluster.machine_name(*owner),
+                owner: cx.cluster.node_name(*owner),
                 count: totals.count,
                 bytes: totals.bytes,
                 oldest_ms: totals.oldest_ms,

@@ -14,7 +14,7 @@ use quorate_model::{
         stale_record_quarantine::{self, QuarantineKey},
     },
 };
-use quorate_ring::{NodeId, Shard};
+use quorate_ring::{MemberId, Shard};
 use quorate_runtime::{
     context::{Cx, Origin},
     message::{
@@ -32,8 +32,8 @@ const FURTHER_SHARD_TAG: u8 = 0xff;
 
 /// Returns what precedes the store key in the ids of a member's quarantined records. Two shards of a node can
 /// have different records under one key. The prefix of the first shard is empty.
-pub(crate) fn quarantine_id_prefix(cx: &Cx<'_>, member: NodeId) -> Vec<u8> {
-    let (_, shard) = Shard::split_member_name(&cx.cluster.node_name(member));
+pub(crate) fn quarantine_id_prefix(cx: &Cx<'_>, member: MemberId) -> Vec<u8> {
+    let (_, shard) = Shard::split_member_name(&cx.cluster.member_name(member));
     if shard == Shard::FIRST { Vec::new() } else { vec![shard.get()] }
 }
 
@@ -41,7 +41,7 @@ pub(crate) fn quarantine_id_prefix(cx: &Cx<'_>, member: NodeId) -> Vec<u8> {
 pub(super) fn list_page(
     cx: &mut Cx<'_>,
     origin: Origin,
-    shards: &[NodeId],
+    shards: &[MemberId],
     cursor: Bytes,
     deadline: Instant,
 ) {
@@ -100,7 +100,7 @@ fn quarantine_row(cx: &Cx<'_>, store_key: &Bytes, value: &Bytes) -> Option<Quara
         sort,
         since_ms: quarantined.since_ms,
         bytes: value.len() as u64,
-        hint_for: quarantined.hint_for.map(|owner| cx.cluster.machine_name(owner)),
+        hint_for: quarantined.hint_for.map(|owner| cx.cluster.node_name(owner)),
         corrupt: true,
         ..QuarantineRow::default()
     };

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_ring::{NodeId, Placement};
+use quorate_ring::{MemberId, Placement};
 use quorate_runtime::{
     context::Cx,
     message::anti_entropy::{AskRoots, MerkleRoots, PeerSyncReport},
@@ -24,8 +24,8 @@ pub(super) fn build_sync_report(
     responses: &ScatterGather<AskRoots>,
     placement: Option<Placement>,
 ) -> Response {
-    let is_settled = |(_, roots): (NodeId, &MerkleRoots)| roots.ready && roots.hints == 0;
-    let add_lag = |longest: u64, (_, roots): (NodeId, &MerkleRoots)| {
+    let is_settled = |(_, roots): (MemberId, &MerkleRoots)| roots.ready && roots.hints == 0;
+    let add_lag = |longest: u64, (_, roots): (MemberId, &MerkleRoots)| {
         let lag = if roots.hints == 0 { Some(0) } else { roots.hint_lag_ms };
         Some(longest.max(lag.filter(|_| roots.ready)?))
     };
@@ -43,8 +43,8 @@ pub(super) fn build_sync_report(
     };
     let members: Vec<_> = responses.called_nodes().collect();
     let mut pairs = Vec::new();
-    for shards in members.chunk_by(|a, b| a.shares_machine_with(*b)) {
-        let name = cx.cluster.machine_name(shards[0]);
+    for shards in members.chunk_by(|a, b| a.shares_node_with(*b)) {
+        let name = cx.cluster.node_name(shards[0]);
         if !shards.iter().all(|shard| responses.has_responded(*shard)) {
             reply.reasons.push(format!("{name} is not responding"));
             reply.silent.push(name.clone());
@@ -62,7 +62,7 @@ pub(super) fn build_sync_report(
             for pair in roots.pairs.iter().filter(|it| placement.is_none_or(|p| p == it.placement))
             {
                 let row = describe_pair(cx, node, pair, roots.repair_seq, responses, &mut reply);
-                let nodes = BTreeSet::from([node.machine(), pair.peer.machine()]);
+                let nodes = BTreeSet::from([node.node(), pair.peer.node()]);
                 pairs.extend(row.map(|row| ((nodes, pair.placement), row)));
             }
         }
@@ -89,7 +89,7 @@ fn add_shard_pair(nodes: &mut PairStatus, shards: PairStatus) {
 /// Returns `node`'s report on one pair of replicas, and adds to the reply's reasons if they differ.
 fn describe_pair(
     cx: &Cx<'_>,
-    node: NodeId,
+    node: MemberId,
     pair: &PeerSyncReport,
     repair_seq: u64,
     responses: &ScatterGather<AskRoots>,
@@ -105,8 +105,8 @@ fn describe_pair(
     if !pair.is_initiator && mirror.is_some() {
         return None;
     }
-    let name = cx.cluster.machine_name(node);
-    let peer = cx.cluster.machine_name(pair.peer);
+    let name = cx.cluster.node_name(node);
+    let peer = cx.cluster.node_name(pair.peer);
     if !equal && theirs.is_some() {
         let placement = cx.cluster.ring.describe_placement(pair.placement);
         let reason = format!("{name} and {peer} differ ({placement})");

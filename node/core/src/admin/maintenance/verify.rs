@@ -17,7 +17,7 @@ use quorate_model::{
         scan::{ScanOrder, StoreRange},
     },
 };
-use quorate_ring::{NodeId, Phase};
+use quorate_ring::{MemberId, Phase};
 use quorate_runtime::{
     context::{Cx, Origin},
     message::range_read::{EpochFence, PageExtra, RangePage, RangeReadPurpose, ReadRange, Row},
@@ -43,8 +43,8 @@ const PAGE_ROWS: usize = 128;
 /// The problems that `verify` has found with one key, and each node's copy of that key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct KeyDefects {
-    defects: Vec<(NodeId, Defect)>,
-    copies: Vec<(NodeId, Row)>,
+    defects: Vec<(MemberId, Defect)>,
+    copies: Vec<(MemberId, Row)>,
 }
 
 type Findings = BTreeMap<RecordKey, KeyDefects>;
@@ -55,9 +55,9 @@ pub(crate) struct VerifyOp {
     /// The key range of the page. Each round may shorten it.
     keys: StoreRange,
     /// The nodes whose records are checked.
-    nodes: Vec<NodeId>,
+    nodes: Vec<MemberId>,
     /// Nodes that are down or unresponsive.
-    down: Vec<NodeId>,
+    down: Vec<MemberId>,
     pages: ScatterGather<ReadRange, RangePage>,
     round: u32,
     /// The problems that were the same in all earlier rounds.
@@ -151,7 +151,7 @@ impl VerifyOp {
     }
 
     /// True if the node's scan covered this key, so that a missing row means that it has no such record.
-    fn page_covers_key(&self, node: NodeId, key: &RecordKey) -> bool {
+    fn page_covers_key(&self, node: MemberId, key: &RecordKey) -> bool {
         let extra = self.pages.response(node).and_then(|page| page.extra.as_ref());
         let Some(PageExtra::Inspection { unreadable_range, .. }) = extra else {
             return false;
@@ -164,7 +164,7 @@ impl VerifyOp {
         cx: &Cx<'_>,
         record_key: &RecordKey,
         copies: &RowCopies<'_>,
-    ) -> Vec<(NodeId, Defect)> {
+    ) -> Vec<(MemberId, Defect)> {
         let mut defects = Vec::new();
         if cx.cluster.catalogue.placement(record_key.bucket).is_none() {
             return defects;
@@ -182,7 +182,7 @@ impl VerifyOp {
                 defects.push((*node, Defect::Misplaced));
             }
         }
-        let find = |owner: &NodeId| copies.iter().find(|(node, ..)| node == owner);
+        let find = |owner: &MemberId| copies.iter().find(|(node, ..)| node == owner);
         let checked = owners.iter().filter(|owner| self.page_covers_key(**owner, record_key));
         // An owner without a record gets hash 0, like a record without versions and version vector.
         let states = checked.map(|owner| match find(owner) {
@@ -190,7 +190,7 @@ impl VerifyOp {
             Some((_, row)) => (*owner, row.digest),
         });
         let states = states.filter_map(|(owner, hash)| hash.map(|hash| (owner, hash)));
-        let states: Vec<(NodeId, u64)> = states.collect();
+        let states: Vec<(MemberId, u64)> = states.collect();
         let expected = most_common_hash(&states);
         for (owner, hash) in states {
             if hash == 0 && expected != Some(0) {
@@ -213,7 +213,7 @@ impl VerifyOp {
                 verified.bytes = verified.bytes.saturating_add(*bytes);
                 verified
                     .unlistable_nodes
-                    .extend(unreadable_range.is_some().then(|| cx.cluster.machine_name(node)));
+                    .extend(unreadable_range.is_some().then(|| cx.cluster.node_name(node)));
             }
         }
         for (record_key, finding) in &self.stable_findings {
@@ -221,7 +221,7 @@ impl VerifyOp {
             for (node, defect) in &finding.defects {
                 let (key, sort) = record_key.key_and_sort_key();
                 verified.differences.push(ReplicaDifference {
-                    node: cx.cluster.machine_name(*node),
+                    node: cx.cluster.node_name(*node),
                     bucket: name.to_owned(),
                     key,
                     sort,
@@ -262,7 +262,7 @@ impl Operation for VerifyOp {
 
 /// Returns the hash that most owners hold. In a tie, prefers the first hash of a record over an absent
 /// record (hash 0).
-fn most_common_hash(states: &[(NodeId, u64)]) -> Option<u64> {
+fn most_common_hash(states: &[(MemberId, u64)]) -> Option<u64> {
     let count = |hash: u64| states.iter().filter(|(_, other)| *other == hash).count();
     let mut best: Option<(usize, u64)> = None;
     for (_, hash) in states {
@@ -281,8 +281,8 @@ mod tests {
 
     #[test]
     fn most_common_hash_prefers_majority_then_present_record() {
-        let states = |hashes: &[u64]| -> Vec<(NodeId, u64)> {
-            let nodes = (1..).map(NodeId::new);
+        let states = |hashes: &[u64]| -> Vec<(MemberId, u64)> {
+            let nodes = (1..).map(MemberId::new);
             nodes.zip(hashes.iter().copied()).collect()
         };
         assert_eq!(most_common_hash(&states(&[7, 8, 8])), Some(8));

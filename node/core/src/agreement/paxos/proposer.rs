@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use litemap::LiteMap;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::message::config_paxos::{Ballot, Vote};
 
 /// The proposer's next step.
@@ -26,8 +26,8 @@ pub(crate) enum ProposerStep {
 
 #[derive(Debug)]
 enum BallotPhase {
-    Preparing(LiteMap<NodeId, Option<(Ballot, Bytes)>>),
-    Proposing(Bytes, BTreeSet<NodeId>),
+    Preparing(LiteMap<MemberId, Option<(Ballot, Bytes)>>),
+    Proposing(Bytes, BTreeSet<MemberId>),
     Idle,
 }
 
@@ -35,7 +35,7 @@ enum BallotPhase {
 #[derive(Debug)]
 pub(crate) struct Proposer {
     epoch: u64,
-    voters: Vec<NodeId>,
+    voters: Vec<MemberId>,
     quorum: usize,
     own_value: Bytes,
     ballot: Ballot,
@@ -48,7 +48,7 @@ impl Proposer {
     /// [`begin_ballot`](Self::begin_ballot) starts the first ballot.
     pub(crate) fn new(
         epoch: u64,
-        voters: Vec<NodeId>,
+        voters: Vec<MemberId>,
         quorum: usize,
         own_value: Bytes,
         own: Ballot,
@@ -82,8 +82,8 @@ impl Proposer {
     }
 
     /// Returns the request to resend: the ballot, the value in phase 2, and the voters that have not voted.
-    pub(crate) fn pending_ballot_request(&self) -> Option<(Ballot, Option<Bytes>, Vec<NodeId>)> {
-        let pending = |has_voted: &dyn Fn(&NodeId) -> bool| {
+    pub(crate) fn pending_ballot_request(&self) -> Option<(Ballot, Option<Bytes>, Vec<MemberId>)> {
+        let pending = |has_voted: &dyn Fn(&MemberId) -> bool| {
             let voters = self.voters.iter().copied();
             voters.filter(|node| !has_voted(node)).collect()
         };
@@ -101,7 +101,7 @@ impl Proposer {
     }
 
     /// Handles a voter's response.
-    pub(crate) fn on_vote(&mut self, from: NodeId, ballot: Ballot, vote: Vote) -> ProposerStep {
+    pub(crate) fn on_vote(&mut self, from: MemberId, ballot: Ballot, vote: Vote) -> ProposerStep {
         if ballot != self.ballot || !self.voters.contains(&from) {
             return ProposerStep::Wait;
         }

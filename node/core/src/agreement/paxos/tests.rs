@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::message::config_paxos::{Ballot, Vote};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
@@ -19,7 +19,7 @@ use super::{Acceptor, Proposer, ProposerStep};
 enum PaxosMessage {
     Prepare(usize, Ballot),
     Propose(usize, Ballot, Bytes),
-    Vote(usize, NodeId, Ballot, Vote),
+    Vote(usize, MemberId, Ballot, Vote),
 }
 
 /// Whether the voters' state survives a crash. `Volatile` is a deliberate bug that the model must detect.
@@ -30,7 +30,7 @@ enum VoterStorage {
 }
 
 struct Voter {
-    id: NodeId,
+    id: MemberId,
     in_memory: Acceptor,
     durable: Acceptor,
     unsent: Vec<PaxosMessage>,
@@ -41,7 +41,7 @@ struct PaxosModel {
     proposers: Vec<Option<Proposer>>,
     boots: Vec<u64>,
     network: Vec<(usize, PaxosMessage)>,
-    accepts: BTreeMap<Ballot, (Bytes, BTreeSet<NodeId>)>,
+    accepts: BTreeMap<Ballot, (Bytes, BTreeSet<MemberId>)>,
     chosen: BTreeSet<Bytes>,
     rng: Pcg64Mcg,
     storage: VoterStorage,
@@ -50,7 +50,7 @@ struct PaxosModel {
 impl PaxosModel {
     fn new(seed: u64, storage: VoterStorage) -> Self {
         let voter = |id| Voter {
-            id: NodeId::new(id),
+            id: MemberId::new(id),
             in_memory: Acceptor::new(2),
             durable: Acceptor::new(2),
             unsent: Vec::new(),
@@ -72,7 +72,7 @@ impl PaxosModel {
             self.boots[at] += 1;
             let own = Ballot { round: 0, uuid: at as u128 + 1, boot: self.boots[at] };
             let value = format!("value {at}.{}", self.boots[at]);
-            let voters = (0..3).map(NodeId::new).collect();
+            let voters = (0..3).map(MemberId::new).collect();
             Proposer::new(2, voters, 2, value.into(), own)
         });
         let ballot = proposer.begin_ballot();

@@ -1,7 +1,7 @@
 //! Tests feed cursors that a client has forged with a valid checksum.
 
 use quorate_model::storage::{BucketId, change_log::start_count_after_restore};
-use quorate_runtime::fixtures::node_id;
+use quorate_runtime::fixtures::member_id;
 use quorate_wire::{BucketChange, BucketOptions, FeedReply, Request, Response};
 
 use super::*;
@@ -57,7 +57,7 @@ fn forged_cursor_field_returns_error_or_current_page() {
     fn add_unknown_logs(cursor: &mut FeedCursor, count: usize) {
         let log = cursor.logs[0].clone();
         cursor.logs.extend(
-            (2..).take(count).map(|number| LogCursor { node: node_id(number), ..log.clone() }),
+            (2..).take(count).map(|number| LogCursor { node: member_id(number), ..log.clone() }),
         );
     }
     let forgeries: [(Forgery, _); 16] = [

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use litemap::LiteMap;
 use quorate_dynamo::interface::validate::check_bucket_not_dropped;
 use quorate_model::quorum::{Nodes, Quorum};
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::Cx,
     message::range_read::{PageRejection, RangePage, RangeReadPurpose, ReadRange},
@@ -29,7 +29,7 @@ impl ListingOp {
             });
             sources.extend(source);
         }
-        let owners: BTreeSet<NodeId> = self.quorums.iter().flat_map(Quorum::voters).collect();
+        let owners: BTreeSet<MemberId> = self.quorums.iter().flat_map(Quorum::voters).collect();
         let calls =
             owners.into_iter().map(|node| (node, self.rows_request(sources.contains(&node))));
         let kind = RangeReadPurpose::HintKeys { bucket: self.bucket.id };
@@ -88,7 +88,7 @@ impl ListingOp {
     }
 }
 
-fn take_pages(calls: &mut ScatterGather<ReadRange>) -> LiteMap<NodeId, RangePage> {
+fn take_pages(calls: &mut ScatterGather<ReadRange>) -> LiteMap<MemberId, RangePage> {
     let responses = calls.take_responses().into_iter();
     responses.filter_map(|(node, page)| Some((node, page.ok()?))).collect()
 }

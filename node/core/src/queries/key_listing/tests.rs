@@ -1,7 +1,7 @@
 //! Tests listing the keys of a bucket.
 
 use quorate_ring::{ConfigVoter, NodeUuid};
-use quorate_runtime::fixtures::node_id;
+use quorate_runtime::fixtures::member_id;
 use quorate_wire::{BucketChange, BucketOptions, KeysReply, KeysRequest, Request, Response};
 
 use super::*;
@@ -162,8 +162,8 @@ fn listing_returns_partial_page_before_deadline() {
 #[test]
 fn listing_fails_fast_when_replicas_are_down() {
     let mut fixture = Fixture::new(3);
-    fixture.stop_peer(node_id(2));
-    fixture.stop_peer(node_id(3));
+    fixture.stop_peer(member_id(2));
+    fixture.stop_peer(member_id(3));
     let request = list(&mut fixture, Bytes::new());
     fixture.advance_ms(1_100);
     assert_eq!(fixture.error_code(request), "unavailable");
@@ -195,7 +195,7 @@ fn listing_waits_for_requested_read_quorum() {
 fn listing_quorum_excludes_rebuilding_replica() {
     let mut fixture = Fixture::new(3);
     fixture.register_data_directories();
-    let lost = ConfigVoter { node: node_id(1), uuid: NodeUuid::NONE };
+    let lost = ConfigVoter { node: member_id(1), uuid: NodeUuid::NONE };
     fixture.adopt_config(&fixture.config().with_data_dir_ids(&[lost], "lost".to_owned()));
     let request = list(&mut fixture, Bytes::new());
     let sent = fixture.take_range_reads();

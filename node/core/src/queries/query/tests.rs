@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use quorate_model::storage::{RecordKey, Table, secondary_index};
 use quorate_runtime::{
-    fixtures::{node_id, ring_change_config},
+    fixtures::{member_id, ring_change_config},
     message::{
         Message,
         range_read::{PageRejection, RangePage, RangeReadPurpose, Row},
@@ -30,7 +30,7 @@ fn with_items(letters: &str) -> Fixture {
     let index =
         IndexInfo { name: "t".to_owned(), pointer: "/t".to_owned(), kind: TermKind::Text, id: 0 };
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
-    catalogue.create_index(node_id(2), BUCKET, &index).unwrap();
+    catalogue.create_index(member_id(2), BUCKET, &index).unwrap();
     fixture
         .adopt_config(&fixture.config().with_buckets(catalogue.to_bytes().into(), String::new()));
     fixture.advance_ms(5_000);

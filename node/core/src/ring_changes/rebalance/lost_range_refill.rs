@@ -30,7 +30,7 @@ use quorate_model::{
         lost_range::{LostRangeChanges, LostTokenRange, RecordLossEvent},
     },
 };
-use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch, Token};
+use quorate_ring::{ClusterConfig, MemberId, Phase, RingEpoch, Token};
 use quorate_runtime::{
     cluster::Cluster,
     context::Cx,
@@ -107,7 +107,7 @@ pub(crate) struct LostRangeRefill {
     /// The epoch in which this process found that the store has lost its last commits.
     lost_commits_epoch: Option<RingEpoch>,
     /// The unreachable owner that the last `GapRefillBlocked` event named.
-    blocking_node: Option<NodeId>,
+    blocking_node: Option<MemberId>,
 }
 
 impl LostRangeRefill {
@@ -446,7 +446,7 @@ impl LostRangeRefill {
             || cluster.gaps.contains(&LostTokenRange::WHOLE_STORE)
                 && LOST_LOG_TAIL_GAP.is_enabled_at_version(cluster.cluster_format_version());
         (may_propose && self.strong_loss_needs_new_config(cluster)).then(|| {
-            let note = format!("{} has lost records", cluster.node_name(cluster.me));
+            let note = format!("{} has lost records", cluster.member_name(cluster.me));
             raise_version_floors(cx, cluster.config.with_suspended_members(&[], note))
         })
     }
@@ -454,7 +454,7 @@ impl LostRangeRefill {
     /// Returns the health condition of a node that has lost ranges.
     pub(crate) fn health_condition(&self, cluster: &Cluster) -> Option<NodeCondition> {
         (!self.lost.is_empty()).then(|| {
-            let name = cluster.node_name(cluster.me);
+            let name = cluster.member_name(cluster.me);
             let message = format!(
                 "{name} has lost a key range to corruption, and too few replicas are intact to be sure of \
                  its contents. Listings, strong keys and reads of absent keys in that range fail until you \

@@ -63,7 +63,7 @@ pub(crate) fn drive_rebuild(
         return rebalancer.cancel_rebuild(operations);
     }
     let next = if configured == NodeUuid::NONE {
-        let note = format!("{} has been rebuilt", cx.cluster.node_name(me));
+        let note = format!("{} has been rebuilt", cx.cluster.member_name(me));
         let is_rebuilt = rebalancer.drive_rebuild_transfers(cx, operations);
         is_rebuilt.then(|| config.with_data_dir_ids(&own, note))
     } else if config.voters.len() == 1 {
@@ -71,11 +71,11 @@ pub(crate) fn drive_rebuild(
         Some(if configured == NodeUuid::ANY {
             config.with_data_dir_ids(&own, config.note.clone())
         } else {
-            let note = format!("{} has a new data directory", cx.cluster.node_name(me));
+            let note = format!("{} has a new data directory", cx.cluster.member_name(me));
             raise_version_floors(cx, config.with_data_dir_ids(&own, note))
         })
     } else if cx.must_rebuild_local_data() {
-        let note = format!("{} is being rebuilt", cx.cluster.node_name(me));
+        let note = format!("{} is being rebuilt", cx.cluster.member_name(me));
         Some(raise_version_floors(cx, config.with_suspended_members(&[me], note)))
     } else {
         config_with_data_dir_uuids(cx, agreement, directory)

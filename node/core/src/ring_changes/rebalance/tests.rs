@@ -9,10 +9,10 @@ mod planning;
 mod voting;
 
 use quorate_ring::{
-    Change, ClusterConfig, ConfigVoter, NodeId, NodeUuid, Phase, RingEpoch, StagedChanges,
+    Change, ClusterConfig, ConfigVoter, MemberId, NodeUuid, Phase, RingEpoch, StagedChanges,
 };
 use quorate_runtime::{
-    fixtures::{node_id, stable_config},
+    fixtures::{member_id, stable_config},
     message::{
         Message, RpcId,
         config_paxos::{Ballot, Vote},
@@ -25,7 +25,7 @@ use quorate_wire::{Response, RingRequest, StagedChange};
 use crate::node::fixture::Fixture;
 
 /// Takes the ring messages that the node has sent, except for its periodic progress reports.
-fn take_ring_messages(fixture: &mut Fixture) -> Vec<(NodeId, RingMessage)> {
+fn take_ring_messages(fixture: &mut Fixture) -> Vec<(MemberId, RingMessage)> {
     fixture.take_sent_messages(|message| match message {
         Message::Ring { message, .. } if !matches!(message, RingMessage::ProgressReport(_)) => {
             Some(message.clone())
@@ -40,7 +40,7 @@ fn deliver(fixture: &mut Fixture, from: usize, message: RingMessage) {
 }
 
 /// Takes the node's requests to other members to store the staged changes.
-fn take_stage_requests(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
+fn take_stage_requests(fixture: &mut Fixture) -> Vec<(MemberId, RpcId)> {
     fixture.take_sent_messages(|message| match message {
         Message::Ring { id, message: RingMessage::Staged(_) } => Some(*id),
         _ => None,
@@ -48,7 +48,7 @@ fn take_stage_requests(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
 }
 
 /// Delivers a member's confirmation that it has the staged changes on disk.
-fn confirm_staged(fixture: &mut Fixture, (from, id): (NodeId, RpcId)) {
+fn confirm_staged(fixture: &mut Fixture, (from, id): (MemberId, RpcId)) {
     let message = RingMessage::StagedAck(1);
     fixture.receive_from(from, Message::Ring { id, message });
 }
@@ -232,7 +232,7 @@ fn plan_includes_changes_staged_on_other_nodes() {
     stage(&mut fixture);
     let before = plan(&mut fixture);
     let mut theirs = StagedChanges::new(fixture.config().epoch);
-    theirs.stage(node_id(2), Change::Weight("n3".to_owned(), 4));
+    theirs.stage(member_id(2), Change::Weight("n3".to_owned(), 4));
     deliver(&mut fixture, 2, RingMessage::Staged(theirs.to_bytes().into()));
     assert_ne!(plan(&mut fixture), before);
     let late = commit(&mut fixture, &before);
@@ -245,7 +245,7 @@ fn staged_changes_are_resent_to_stale_member() {
     stage(&mut fixture);
     send_progress(&mut fixture, 3, |progress| progress.staged_hash = 0);
     let recipients = take_stage_requests(&mut fixture);
-    assert_eq!(recipients, [(node_id(3), RpcId(0))]);
+    assert_eq!(recipients, [(member_id(3), RpcId(0))]);
 }
 
 #[test]
@@ -295,8 +295,8 @@ fn forced_commit_requires_majority_to_be_down() {
     };
     let alive = force(&mut fixture, "test");
     assert_eq!(fixture.error_code(alive), "conflict");
-    fixture.stop_peer(node_id(2));
-    fixture.stop_peer(node_id(3));
+    fixture.stop_peer(member_id(2));
+    fixture.stop_peer(member_id(3));
     let ordinary = commit(&mut fixture, &digest);
     assert_eq!(fixture.error_code(ordinary), "unavailable");
     let unnamed = force(&mut fixture, "");
@@ -315,10 +315,10 @@ fn forced_commit_requires_majority_to_be_down() {
 fn second_rebuild_of_member_raises_gc_epoch_despite_missed_config() {
     let mut fixture = Fixture::new(3);
     let lost =
-        |config: &ClusterConfig| config.with_suspended_members(&[node_id(2)], "lost".to_owned());
+        |config: &ClusterConfig| config.with_suspended_members(&[member_id(2)], "lost".to_owned());
     let first = lost(&fixture.config());
     fixture.adopt_config(&first);
-    let rebuilt = ConfigVoter { node: node_id(2), uuid: NodeUuid::new(7) };
+    let rebuilt = ConfigVoter { node: member_id(2), uuid: NodeUuid::new(7) };
     let second = lost(&first.with_data_dir_ids(&[rebuilt], "rebuilt".to_owned()));
     fixture.adopt_config(&second);
     // The member lost its data again, so the node must raise its GC epoch to the new epoch.
@@ -340,7 +340,7 @@ fn idle_node_sends_progress_report_to_every_member_in_turn() {
     };
     reports(&mut fixture);
     fixture.advance_ms(4_500);
-    let recipients: std::collections::BTreeSet<NodeId> =
+    let recipients: std::collections::BTreeSet<MemberId> =
         reports(&mut fixture).into_iter().map(|(node, ())| node).collect();
     assert_eq!(recipients.len(), 4, "{recipients:?}");
 }

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use quorate_gossip::Instant;
-use quorate_ring::{NodeId, Phase};
+use quorate_ring::{MemberId, Phase};
 use quorate_runtime::{
     context::Cx,
     message::{
@@ -132,7 +132,7 @@ impl ProgressPoller {
 }
 
 /// Returns the other live members. Empty in a small cluster, where members report without being polled.
-fn polled_members(cx: &Cx<'_>) -> Vec<NodeId> {
+fn polled_members(cx: &Cx<'_>) -> Vec<MemberId> {
     let cluster = cx.cluster;
     let mut members = cluster.config.members_of_either_ring();
     members.retain(|node| {

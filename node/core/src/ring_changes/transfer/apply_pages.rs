@@ -11,7 +11,7 @@ use quorate_model::{
     gc_epoch::GcEpoch,
     storage::{RecordKey, format, gc_epochs::slot_of_token},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::Cx,
     effect::observability_event::{CoveragePoint, Event},
@@ -54,7 +54,7 @@ pub(super) enum PageApplyStatus {
 pub(super) struct PageApplier {
     /// The operation that is notified when each job ends.
     handle: OpHandle,
-    source: NodeId,
+    source: MemberId,
     in_flight: usize,
     /// The number of records in the current slice (group of merges), and how many of them hit no limit.
     submitted: usize,
@@ -68,7 +68,7 @@ pub(super) struct PageApplier {
 }
 
 impl PageApplier {
-    pub(super) fn new(cx: &Cx<'_>, handle: OpHandle, source: NodeId) -> Self {
+    pub(super) fn new(cx: &Cx<'_>, handle: OpHandle, source: MemberId) -> Self {
         Self {
             handle,
             source,

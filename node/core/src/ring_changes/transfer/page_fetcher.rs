@@ -19,7 +19,7 @@ use quorate_model::{
         scan::{StoreRange, bucket_of_store_key},
     },
 };
-use quorate_ring::{NodeId, Placement};
+use quorate_ring::{MemberId, Placement};
 use quorate_runtime::{
     background_throttle::{TIME_SHARE_FULL_PERMILLE, TransferBatchStats},
     context::Cx,
@@ -69,7 +69,7 @@ enum PageFetchState {
 #[derive(Debug)]
 pub(super) struct PageFetcher {
     handle: OpHandle,
-    source: NodeId,
+    source: MemberId,
     bucket: Option<BucketId>,
     excluded: Vec<Placement>,
     call: ScatterGather<ReadRange, ()>,

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use quorate_model::storage::{BucketId, lost_range::LostTokenRange};
-use quorate_ring::{ClusterConfig, NodeId, Owners, Partition, Phase, Placement, Ring, Token};
+use quorate_ring::{ClusterConfig, MemberId, Owners, Partition, Phase, Placement, Ring, Token};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// A rebuild divides the token space into at least this many parts. A transfer covers at most one.
@@ -28,7 +28,7 @@ impl TransferReason {
     pub(crate) fn needs_records_at_token(
         self,
         config: &ClusterConfig,
-        me: NodeId,
+        me: MemberId,
         token: Token,
         placement: Placement,
     ) -> bool {
@@ -47,7 +47,7 @@ impl TransferReason {
 pub(crate) struct TokenRangePull {
     pub(crate) first: u64,
     pub(crate) last: u64,
-    pub(crate) source: NodeId,
+    pub(crate) source: MemberId,
     /// The only bucket to pull; `None` for all.
     pub(crate) bucket: Option<BucketId>,
 }
@@ -62,7 +62,7 @@ impl TokenRangePull {
 /// not declared dead. Empty unless data is moving. `placements` are those of the buckets.
 pub(crate) fn plan_ring_change_transfers(
     config: &ClusterConfig,
-    me: NodeId,
+    me: MemberId,
     placements: &[Placement],
 ) -> Vec<TokenRangePull> {
     let mut transfers = Vec::new();
@@ -90,7 +90,7 @@ pub(crate) fn plan_ring_change_transfers(
             let is_owner =
                 placements.iter().any(|placement| old.owners(token, *placement).contains(source));
             // The first owner sends the data and the others only what it lacks, so a sibling saves traffic.
-            (is_remote, is_owner, !source.shares_machine_with(me))
+            (is_remote, is_owner, !source.shares_node_with(me))
         });
         transfers.extend(sources.into_iter().map(|source| TokenRangePull {
             first,
@@ -126,9 +126,9 @@ pub(crate) fn ring_change_participants(
     old: &Ring,
     new: &Ring,
     placements: &[Placement],
-) -> BTreeSet<NodeId> {
+) -> BTreeSet<MemberId> {
     let members = old.members().iter().chain(new.members());
-    let mut nodes: BTreeSet<NodeId> = members.map(|member| member.id).collect();
+    let mut nodes: BTreeSet<MemberId> = members.map(|member| member.id).collect();
     if !old.has_same_placements(new) {
         return nodes;
     }
@@ -150,7 +150,7 @@ pub(crate) fn ring_change_participants(
 /// remaining owners may be exactly the ones that missed a write.
 fn ring_change_requires_pull(
     config: &ClusterConfig,
-    me: NodeId,
+    me: MemberId,
     token: Token,
     placement: Placement,
 ) -> bool {
@@ -173,7 +173,7 @@ fn ring_change_requires_pull(
 pub(crate) fn plan_rebuild_transfers(
     ring: &Ring,
     write_only: Option<&Ring>,
-    me: NodeId,
+    me: MemberId,
     placements: &[Placement],
 ) -> Vec<TokenRangePull> {
     let rings = || write_only.into_iter().chain([ring]);
@@ -221,7 +221,7 @@ pub(crate) fn plan_rebuild_transfers(
 pub(crate) fn plan_lost_range_transfers(
     ring: &Ring,
     write_only: Option<&Ring>,
-    me: NodeId,
+    me: MemberId,
     placements: &[Placement],
     gaps: &[LostTokenRange],
 ) -> Vec<TokenRangePull> {
@@ -263,7 +263,7 @@ mod tests {
             plan_lost_range_transfers(
                 &ring,
                 None,
-                NodeId::from_name("n1"),
+                MemberId::from_name("n1"),
                 &[Placement::new(3)],
                 gaps,
             )
@@ -282,12 +282,12 @@ mod tests {
         let config = ClusterConfig::initial(ring);
         let mut staged = StagedChanges::new(config.epoch);
         for name in ["n2", "n3"] {
-            staged.stage(NodeId::from_name(name), Change::Leave(name.to_owned()));
+            staged.stage(MemberId::from_name(name), Change::Leave(name.to_owned()));
         }
         let ring = ChangePlan::new(&config, &staged, Placement::new(3)).unwrap().ring;
         let moving = config.begin_ring_change(ring, Vec::new(), String::new(), |_| NodeUuid::ANY);
         assert_eq!(
-            plan_ring_change_transfers(&moving, NodeId::from_name("n1"), &[Placement::new(3)])
+            plan_ring_change_transfers(&moving, MemberId::from_name("n1"), &[Placement::new(3)])
                 .len(),
             2 * 16
         );

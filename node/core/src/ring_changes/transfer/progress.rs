@@ -17,7 +17,7 @@ use quorate_gossip::Instant;
 use quorate_model::storage::{
     RecordKey, scan::token_of_store_key, transfer_checkpoint::Checkpoint,
 };
-use quorate_ring::{NodeId, NodeUuid, Placement};
+use quorate_ring::{MemberId, NodeUuid, Placement};
 use quorate_runtime::{
     cluster::Cluster,
     message::{range_read::MissingRanges, ring_change::TransferStall},
@@ -39,7 +39,7 @@ pub(super) struct TransferPlan {
     /// True if the plan has inherited cursors for which no checkpoint is stored yet.
     pub(super) lacks_checkpoint: bool,
     /// The directories that the configuration names for the sources.
-    sources: BTreeMap<NodeId, NodeUuid>,
+    sources: BTreeMap<MemberId, NodeUuid>,
     /// The transfers that wait or run, by their number in the plan.
     pub(super) unfinished: BTreeMap<u32, TokenRangePull>,
     /// The store key at which each partly completed transfer resumes.
@@ -131,7 +131,7 @@ impl TransferPlan {
     }
 
     /// Returns the checkpoint of the node `me`, which has this data directory.
-    pub(super) fn checkpoint(&self, me: NodeId, directory: NodeUuid) -> Checkpoint {
+    pub(super) fn checkpoint(&self, me: MemberId, directory: NodeUuid) -> Checkpoint {
         let mut directories = self.sources.clone();
         directories.insert(me, directory);
         let numbers = (0..).take(self.transfers.len());

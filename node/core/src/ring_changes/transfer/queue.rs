@@ -15,7 +15,7 @@ use bytes::Bytes;
 use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_model::storage::{lost_range::LostTokenRange, transfer_checkpoint::Checkpoint};
-use quorate_ring::{NodeId, NodeUuid};
+use quorate_ring::{MemberId, NodeUuid};
 use quorate_runtime::{
     cluster::Cluster,
     context::Cx,
@@ -358,7 +358,7 @@ impl TransferQueue {
     }
 
     /// Returns a node from which the ring change still has to pull, and which this node cannot reach.
-    pub(crate) fn unreachable_source(&self, cluster: &Cluster) -> Option<NodeId> {
+    pub(crate) fn unreachable_source(&self, cluster: &Cluster) -> Option<MemberId> {
         let plan = self.plans.get(&TransferReason::RingChange)?;
         let unfinished = &plan.unfinished;
         if unfinished.is_empty() || cluster.now.mono < plan.created_at + RECONNECT_GRACE {
@@ -370,7 +370,7 @@ impl TransferQueue {
     }
 
     /// Returns the sources from which the plan for `reason` still has to pull.
-    pub(crate) fn remaining_sources(&self, reason: TransferReason) -> BTreeSet<NodeId> {
+    pub(crate) fn remaining_sources(&self, reason: TransferReason) -> BTreeSet<MemberId> {
         let plan = self.plans.get(&reason).into_iter();
         plan.flat_map(|plan| plan.unfinished.values()).map(|transfer| transfer.source).collect()
     }

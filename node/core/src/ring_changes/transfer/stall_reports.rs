@@ -11,7 +11,7 @@ use super::{plan::TransferReason, queue::TransferQueue};
 
 /// Describes the cause of a stall, as the end of the sentence "the transfer waits for ...".
 pub(crate) fn describe_stall_cause(cluster: &Cluster, stall: TransferStall) -> String {
-    let source = cluster.node_name(stall.source);
+    let source = cluster.member_name(stall.source);
     match stall.cause {
         StallCause::Limit(Limit::DiskFull) => {
             format!("space on its own disk to store data from {source}. Free some")
@@ -39,7 +39,7 @@ pub(crate) fn describe_stall_cause(cluster: &Cluster, stall: TransferStall) -> S
         StallCause::Unreachable => format!(
             "{source}, which is unreachable. Start it or check the network. If it is permanently lost: \
              quorate ring stage remove {} --dead",
-            cluster.machine_name(stall.source)
+            cluster.node_name(stall.source)
         ),
     }
 }
@@ -68,7 +68,7 @@ pub(crate) fn describe_stalled_plans(
         } else {
             return None;
         };
-        Some(format!("the {job} on {} waits for {awaited}", cluster.node_name(cluster.me)))
+        Some(format!("the {job} on {} waits for {awaited}", cluster.member_name(cluster.me)))
     });
     sentences.collect()
 }

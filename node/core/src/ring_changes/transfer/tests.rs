@@ -19,7 +19,7 @@ use quorate_model::{
 };
 use quorate_ring::{ConfigVoter, NodeUuid, Placement};
 use quorate_runtime::{
-    fixtures::{encoded_record, node_id, ring_change_config},
+    fixtures::{encoded_record, member_id, ring_change_config},
     message::range_read::{PageExtra, PageRejection, RangeReadPurpose, ReadRange, Row},
     replica::{IncomingMerge, Job, JobRequester, absent_key_tracking::TRACKED_KEYS_MAX},
 };
@@ -57,8 +57,8 @@ fn set_directory(fixture: &mut Fixture, voter: ConfigVoter) {
 }
 
 fn suspend(fixture: &mut Fixture) {
-    set_directory(fixture, ConfigVoter { node: node_id(1), uuid: NodeUuid::new(99) });
-    fixture.adopt_config(&fixture.config().with_suspended_members(&[node_id(1)], String::new()));
+    set_directory(fixture, ConfigVoter { node: member_id(1), uuid: NodeUuid::new(99) });
+    fixture.adopt_config(&fixture.config().with_suspended_members(&[member_id(1)], String::new()));
 }
 
 /// Returns a node that is rebuilt, and its first request for the first range.
@@ -311,7 +311,7 @@ fn transfer_source_omits_buckets_whose_replica_placement_receiver_excludes() {
 fn transfer_plan_skips_placements_without_buckets() {
     let config = ring_change_config(&Fixture::new(3).config(), &[1, 2, 3, 4]);
     let planned = |replicas| {
-        plan::plan_ring_change_transfers(&config, node_id(4), &[Placement::new(replicas)]).len()
+        plan::plan_ring_change_transfers(&config, member_id(4), &[Placement::new(replicas)]).len()
     };
     assert!(2 * planned(1) < planned(3));
 }
@@ -360,7 +360,7 @@ fn stalled_rebuild_reports_cause_and_no_eta() {
     respond(&mut fixture, &pull, MID_TOKEN + 1..MID_TOKEN + 2);
     assert!(fixture.node.state_view().status().stalls.is_empty() && time_left(&fixture).is_some());
 
-    fixture.stop_peer(node_id(3));
+    fixture.stop_peer(member_id(3));
     let report = stall_report(&mut fixture, |_, _| {});
     assert!(report.contains("n3, which is unreachable"), "{report}");
     fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2, 3, 4]));
@@ -440,7 +440,7 @@ fn toggle_bucket(fixture: &mut Fixture) {
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
     if catalogue.drop_bucket("junk").is_err() {
         let options = BucketOptions { n: Some(1), ..BucketOptions::default() };
-        catalogue.create(node_id(2), "junk", &options, &config.ring).unwrap();
+        catalogue.create(member_id(2), "junk", &options, &config.ring).unwrap();
     }
     fixture.adopt_config(&config.with_buckets(catalogue.to_bytes().into(), config.note.clone()));
 }
@@ -475,7 +475,7 @@ fn rebuild_resumes_without_gaps_after_placement_is_dropped() {
     assert!(pulled.contains(&(slow.unwrap(), 7..=2 * MID_TOKEN - 1)), "{pulled:?}");
     assert!(pulled.len() < 2 * 16);
     done.extend(pulled);
-    for source in [node_id(2), node_id(3)] {
+    for source in [member_id(2), member_id(3)] {
         for token in (0..64).map(|partition| (partition << 58) + 8) {
             assert!(done.iter().any(|(from, range)| *from == source && range.contains(&token)));
         }
@@ -488,7 +488,7 @@ fn ring_change_resumes_exactly_after_bucket_drop_and_restart() {
     toggle_bucket(&mut fixture);
     fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2]));
     let planned =
-        plan::plan_ring_change_transfers(&fixture.config(), node_id(1), &[Placement::new(3)]);
+        plan::plan_ring_change_transfers(&fixture.config(), member_id(1), &[Placement::new(3)]);
     let mut missing: Vec<_> =
         planned.iter().map(|one| (one.source, one.first..=one.last)).collect();
     for _ in 0..3 {

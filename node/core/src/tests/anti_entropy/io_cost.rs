@@ -20,7 +20,7 @@ fn push(fixture: &mut Fixture, tokens: impl Iterator<Item = u64>) {
     fixture.receive(2, Message::Tree { id, body });
     assert!(
         take_tree_messages(fixture)
-            .contains(&(node_id(2), (id, TreeMessage::Pushed { failed: 0 })))
+            .contains(&(member_id(2), (id, TreeMessage::Pushed { failed: 0 })))
     );
 }
 
@@ -44,7 +44,8 @@ fn pushes_to_fast_peer_are_pipelined() {
     let mut pushed = 0;
     // The peer responds to pushes last, as if its disk were the bottleneck.
     for _ in 0..200 {
-        let sent = take_tree_messages(&mut fixture).into_iter().filter(|(to, _)| *to == node_id(2));
+        let sent =
+            take_tree_messages(&mut fixture).into_iter().filter(|(to, _)| *to == member_id(2));
         pending.extend(sent.map(|(_, request)| request));
         let (id, body) = match pending.pop() {
             Some((id, TreeMessage::Push { records })) => {

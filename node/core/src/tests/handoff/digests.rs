@@ -133,8 +133,8 @@ fn cleanup_keeps_record_written_after_scan() {
 #[test]
 fn owner_digest_covers_only_moved_and_synced_records() {
     let mut fixture = Fixture::new(5);
-    let moved =
-        fixture.find_key(|_, owners| owners.contains(&node_id(1)) && !owners.contains(&node_id(2)));
+    let moved = fixture
+        .find_key(|_, owners| owners.contains(&member_id(1)) && !owners.contains(&member_id(2)));
     fixture.hold_disk_completions();
     let key = fixture.record_key(&moved);
     replicate(&mut fixture, key);

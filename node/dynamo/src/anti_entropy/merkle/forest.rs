@@ -29,7 +29,7 @@ use quorate_model::{
     },
     versions::ContextMacKey,
 };
-use quorate_ring::{NodeId, NodeUuid, Placement};
+use quorate_ring::{MemberId, NodeUuid, Placement};
 use quorate_runtime::{
     cluster::buckets::Catalogue,
     message::BucketId,
@@ -221,7 +221,7 @@ pub struct MerkleForest {
 impl MerkleForest {
     pub(crate) fn new(
         secret: &ContextMacKey,
-        me: NodeId,
+        me: MemberId,
         process_id: (NodeUuid, u64),
         depth: MerkleDepth,
     ) -> Self {
@@ -694,7 +694,7 @@ impl MerkleForest {
     pub(crate) fn verify_trees_against_records(
         &self,
         secret: &ContextMacKey,
-        me: NodeId,
+        me: MemberId,
         objects: &[(Bytes, Bytes)],
         catalogue: &Catalogue,
     ) -> Option<String> {

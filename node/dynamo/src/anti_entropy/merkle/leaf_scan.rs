@@ -404,7 +404,7 @@ mod tests {
         storage::{BucketId, UnreadableError},
         versions::{Actor, ContextMacKey, Dot, VersionVector},
     };
-    use quorate_ring::{NodeId, NodeUuid};
+    use quorate_ring::{MemberId, NodeUuid};
 
     use super::*;
 
@@ -474,14 +474,14 @@ mod tests {
         let catalogue = Catalogue::with_default_bucket(3);
         let bucket = catalogue.find("default").unwrap().id;
         let placement = Placement::new(3);
-        let mut hasher = RecordHasher::new(&ContextMacKey::new([1; 32]), NodeId::new(1));
+        let mut hasher = RecordHasher::new(&ContextMacKey::new([1; 32]), MemberId::new(1));
         let tokens = (0..2_000).flat_map(|leaf| {
             (0..each).map(move |at| MerkleDepth::MIN.first_token_of_leaf(leaf).unwrap() + at)
         });
         let store: Vec<Bytes> =
             tokens.map(|token| RecordKey::new(token, bucket, Bytes::new()).store_key()).collect();
         let sections = SectionHashIndex::new(
-            RecordHasher::new(&ContextMacKey::new([1; 32]), NodeId::new(1)),
+            RecordHasher::new(&ContextMacKey::new([1; 32]), MemberId::new(1)),
             1,
         );
         let range = KeyRange::default();

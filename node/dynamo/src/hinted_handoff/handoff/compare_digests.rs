@@ -10,7 +10,7 @@ use quorate_model::{
     key::store_key_successor,
     storage::scan::{StoreRange, bucket_of_store_key, token_of_store_key},
 };
-use quorate_ring::{NodeId, Token};
+use quorate_ring::{MemberId, Token};
 use quorate_runtime::{
     context::Cx,
     message::{
@@ -38,7 +38,7 @@ struct HashedRecord {
 /// The records that one owner's response has confirmed.
 #[derive(Debug)]
 pub(super) struct ConfirmedRecords {
-    pub(super) owner: NodeId,
+    pub(super) owner: MemberId,
     /// The positions in the batch of the records that the owner has on disk.
     pub(super) positions: Vec<usize>,
     /// The share of its time that the owner grants to handoffs, in thousandths.
@@ -50,7 +50,7 @@ pub(super) struct ConfirmedRecords {
 pub(super) struct DigestComparison {
     pub(super) calls: ScatterGather<ReadRange, ()>,
     /// The records that each owner is comparing, in key order.
-    records: LiteMap<NodeId, Vec<HashedRecord>>,
+    records: LiteMap<MemberId, Vec<HashedRecord>>,
 }
 
 impl DigestComparison {
@@ -62,10 +62,10 @@ impl DigestComparison {
     pub(super) fn begin<'a>(
         &mut self,
         cx: &mut Cx<'_>,
-        batch: impl Iterator<Item = (&'a HandoffRecord, &'a [NodeId])>,
+        batch: impl Iterator<Item = (&'a HandoffRecord, &'a [MemberId])>,
     ) {
         let mut hasher = RecordHasher::new(&cx.cluster.context_key, cx.cluster.me);
-        let mut by_owner: LiteMap<NodeId, Vec<HashedRecord>> = LiteMap::new();
+        let mut by_owner: LiteMap<MemberId, Vec<HashedRecord>> = LiteMap::new();
         for (position, (copy, owners)) in batch.enumerate() {
             let store_key = copy.key.store_key();
             let hash = hasher.hash_without_paxos_vote(&store_key, &copy.record);
@@ -81,7 +81,7 @@ impl DigestComparison {
         self.calls.start_resend_timer(cx, ResendTimer::new(cx.limits.replica_timeout_max / 2));
     }
 
-    fn send_digest(&mut self, cx: &mut Cx<'_>, owner: NodeId, records: Vec<HashedRecord>) {
+    fn send_digest(&mut self, cx: &mut Cx<'_>, owner: MemberId, records: Vec<HashedRecord>) {
         let (Some(first), Some(last)) = (records.first(), records.last()) else {
             return;
         };

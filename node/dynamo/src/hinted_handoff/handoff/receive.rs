@@ -10,7 +10,7 @@ use quorate_model::{
     storage::{format, gc_epochs::slot_of_token},
     versions::VersionVector,
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     context::Cx,
     effect::{internal_message::LocalWorkResult, observability_event::Event},
@@ -32,7 +32,7 @@ const CONCURRENT_BATCHES_MAX: usize = 32;
 pub fn begin(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
-    sender: NodeId,
+    sender: MemberId,
     id: RpcId,
     batch: Handoff,
 ) {
@@ -68,7 +68,7 @@ pub fn begin(
 #[derive(Debug)]
 struct ReceiveHandoffOp {
     handle: OpHandle,
-    sender: NodeId,
+    sender: MemberId,
     id: RpcId,
     records: Vec<HandoffRecord>,
     /// One verdict per record. Each starts as `Durable`, so they are valid only once all jobs have ended.

@@ -12,7 +12,7 @@ use quorate_model::{
         mode::document::edit::{EditKind, EditOptions},
     },
 };
-use quorate_ring::{KeyOwnersInSite, NodeId};
+use quorate_ring::{KeyOwnersInSite, MemberId};
 use quorate_runtime::{
     cluster::{buckets::Bucket, key_owners::QuorumSiteScope},
     context::Origin,
@@ -29,7 +29,7 @@ fn plan(
     w: u8,
     change: impl FnOnce(&mut WriteCoordinator),
 ) -> PreReadRequirement {
-    let nodes = &[1, 2, 3].map(NodeId::new);
+    let nodes = &[1, 2, 3].map(MemberId::new);
     let (id, handle, node) = (BucketId(1), OpHandle(1), nodes[0]);
     let (rpc, info) = (handle.first_rpc_id(), Arc::new(bucket()));
     let threshold = Threshold::from_counts(w, 0);
@@ -143,7 +143,7 @@ fn patch_must_read_replicas_first_only_if_not_sloppy_and_r_is_at_most_w() {
 fn field_removal_must_read_first_unless_replica_coordinates_with_w_1() {
     let (effect, read) = patch(true);
     let fallback =
-        |it: &mut WriteCoordinator| it.role = CoordinatorRole::FallbackFor(NodeId::new(2));
+        |it: &mut WriteCoordinator| it.role = CoordinatorRole::FallbackFor(MemberId::new(2));
     assert_eq!(plan(effect.clone(), 2, |_| ()), PreReadRequirement::Required(read));
     assert_eq!(plan(effect.clone(), 1, |_| ()), PreReadRequirement::BestEffort(read));
     assert_eq!(plan(effect, 1, fallback), PreReadRequirement::Required(read));

@@ -4,14 +4,14 @@ use quorate_model::{
     node_map::NodeMap,
     quorum::{Nodes, Quorum, SloppyFallbacks},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ack {
     /// A replica has stored the record, and has synced it if `durable`.
     Replica { durable: bool },
     /// A fallback has synced a hint for the replica `owner`.
-    Hint { owner: NodeId },
+    Hint { owner: MemberId },
 }
 
 #[derive(Debug, Default)]
@@ -32,29 +32,29 @@ impl Acks {
         is_met
     }
 
-    pub(super) fn insert(&mut self, node: NodeId, ack: Ack) {
+    pub(super) fn insert(&mut self, node: MemberId, ack: Ack) {
         let earlier = self.0.insert(node, ack);
         assert!(earlier.is_none(), "a node counts once");
     }
 
-    pub(super) fn retain(&mut self, keep: impl Fn(NodeId, Ack) -> bool) {
+    pub(super) fn retain(&mut self, keep: impl Fn(MemberId, Ack) -> bool) {
         self.0.retain(|node, ack| keep(*node, *ack));
     }
 
-    pub(crate) fn has_replica_ack(&self, node: NodeId) -> bool {
+    pub(crate) fn has_replica_ack(&self, node: MemberId) -> bool {
         matches!(self.0.get(node), Some(Ack::Replica { .. }))
     }
 
-    pub(super) fn is_hint_holder(&self, node: NodeId) -> bool {
+    pub(super) fn is_hint_holder(&self, node: MemberId) -> bool {
         matches!(self.0.get(node), Some(Ack::Hint { .. }))
     }
 
-    pub(crate) fn has_hint_for_owner(&self, owner: NodeId) -> bool {
+    pub(crate) fn has_hint_for_owner(&self, owner: MemberId) -> bool {
         self.0.values().any(|ack| *ack == Ack::Hint { owner })
     }
 
     /// Returns each fallback that has a hint, with the replica for which the hint is meant.
-    pub(crate) fn hint_holders(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
+    pub(crate) fn hint_holders(&self) -> impl Iterator<Item = (MemberId, MemberId)> {
         self.0.iter().filter_map(|(node, ack)| match ack {
             Ack::Replica { .. } => None,
             Ack::Hint { owner } => Some((*node, *owner)),
@@ -62,11 +62,11 @@ impl Acks {
     }
 
     /// Returns all nodes that have stored the write, as a record or as a hint.
-    pub(crate) fn acknowledging_nodes(&self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn acknowledging_nodes(&self) -> impl Iterator<Item = MemberId> {
         self.0.keys().copied()
     }
 
-    pub(crate) fn durable_nodes(&self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn durable_nodes(&self) -> impl Iterator<Item = MemberId> {
         let acks = self.0.iter();
         acks.filter_map(|(node, ack)| (*ack != Ack::Replica { durable: false }).then_some(*node))
     }

@@ -15,18 +15,18 @@
 
 use quorate_gossip::Instant;
 use quorate_model::quorum::Nodes;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{cluster::is_ring_member, context::Cx, effect::observability_event::Event};
 
 use super::{ReplicationPhase, is_transient_rejection, send::may_get_ack_from_new_zone};
 
 impl ReplicationPhase {
     /// Sends a hint for the replica `owner` to an unused fallback, in the zone with the fewest copies.
-    fn send_to_next_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
+    fn send_to_next_fallback(&mut self, cx: &mut Cx<'_>, owner: MemberId) {
         // A write that outlasts a change of the number of shards is offered other shards of the same nodes.
-        let free = |node: &NodeId| {
+        let free = |node: &MemberId| {
             *node != cx.cluster.me
-                && !self.fallbacks.keys().any(|used| used.shares_machine_with(*node))
+                && !self.fallbacks.keys().any(|used| used.shares_node_with(*node))
         };
         let copies = self.nodes_expected_to_store(cx);
         if let Some(holder) = self.sender.best_fallback(cx.cluster, owner, &copies, free) {
@@ -34,7 +34,7 @@ impl ReplicationPhase {
         }
     }
 
-    fn send_to_fallback(&mut self, cx: &mut Cx<'_>, holder: NodeId, owner: NodeId) {
+    fn send_to_fallback(&mut self, cx: &mut Cx<'_>, holder: MemberId, owner: MemberId) {
         cx.out.emit_event(Event::FallbackUsed { owner, fallback: holder });
         self.assign_fallback(holder, owner);
         self.start_ack_timers(cx, holder);
@@ -42,13 +42,13 @@ impl ReplicationPhase {
     }
 
     /// Makes the acknowledgement of `holder` count in place of the replica `owner`.
-    pub(crate) fn assign_fallback(&mut self, holder: NodeId, owner: NodeId) {
+    pub(crate) fn assign_fallback(&mut self, holder: MemberId, owner: MemberId) {
         assert!(self.sloppy, "a strict quorum has no fallbacks");
         self.fallbacks.insert(holder, owner);
     }
 
     /// Assigns a fallback to an owner that is down or unresponsive, unless it already has one.
-    pub(super) fn ensure_owner_has_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
+    pub(super) fn ensure_owner_has_fallback(&mut self, cx: &mut Cx<'_>, owner: MemberId) {
         if !self.fallbacks.values().any(|known| *known == owner) {
             self.send_to_next_fallback(cx, owner);
         }
@@ -81,7 +81,7 @@ impl ReplicationPhase {
     }
 
     /// Asks the next fallback after `holder` has rejected the hint, if the hint is still needed.
-    pub(super) fn on_hint_rejected(&mut self, cx: &mut Cx<'_>, holder: NodeId) {
+    pub(super) fn on_hint_rejected(&mut self, cx: &mut Cx<'_>, holder: MemberId) {
         self.pending.remove(holder);
         let Some(&owner) = self.fallbacks.get(&holder) else {
             return;
@@ -102,7 +102,7 @@ impl ReplicationPhase {
     /// another fallback for that owner has acknowledged too. This may be the coordinator, which then sends
     /// the second hint to itself.
     fn reassign_unneeded_fallback(&mut self, cx: &mut Cx<'_>) {
-        let is_spare = |&(holder, owner): &(NodeId, NodeId)| {
+        let is_spare = |&(holder, owner): &(MemberId, MemberId)| {
             // A fallback that has left the ring still delivers its old hint, but accepts no new hint.
             let takes_hints = is_ring_member(&cx.cluster.config, holder);
             let has_twin =
@@ -116,7 +116,7 @@ impl ReplicationPhase {
         }
         // Collect the replicas for which an acknowledgement may still come, from them or from their
         // fallback node.
-        let awaited: Vec<NodeId> = self
+        let awaited: Vec<MemberId> = self
             .pending
             .iter()
             .filter(|(_, copy)| copy.fallback_at.is_some())
@@ -127,8 +127,8 @@ impl ReplicationPhase {
             let is_unresponsive = self.quorum.has_voter(**node) && !is_overloaded;
             is_unresponsive && !awaited.contains(node) && !self.acks.has_hint_for_owner(**node)
         });
-        let with_holder = |owner: NodeId| {
-            let is_near = |node: &NodeId| cx.cluster.site_of(*node) == cx.cluster.site_of(owner);
+        let with_holder = |owner: MemberId| {
+            let is_near = |node: &MemberId| cx.cluster.site_of(*node) == cx.cluster.site_of(owner);
             Some((spare.iter().copied().find(is_near)?, owner))
         };
         let Some((holder, owner)) = lacking.map(|(node, _)| *node).find_map(with_holder) else {

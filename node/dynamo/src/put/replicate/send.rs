@@ -15,7 +15,7 @@ use quorate_model::{
     quorum::{Nodes, Quorum},
     storage::RecordKey,
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::{
     cluster::Cluster,
     context::Cx,
@@ -77,7 +77,7 @@ impl RecordSender {
     pub(super) fn send_to_local_site_replicas<'a>(
         &self,
         cx: &mut Cx<'a>,
-        replicas: &[NodeId],
+        replicas: &[MemberId],
         quorum: &Quorum,
         delta: Option<&Bytes>,
     ) -> LiteMap<&'a str, Nodes> {
@@ -123,7 +123,7 @@ impl RecordSender {
         cx.out.send(relay, TrafficClass::Data, message);
     }
 
-    pub(super) fn send(&self, cx: &mut Cx<'_>, replica: NodeId, delta: Option<&Bytes>) {
+    pub(super) fn send(&self, cx: &mut Cx<'_>, replica: MemberId, delta: Option<&Bytes>) {
         let bytes = delta.unwrap_or(&self.record);
         let message = cx.cluster.build_replicate_message(
             &self.key,
@@ -137,7 +137,7 @@ impl RecordSender {
     }
 
     /// Sends the record to `fallback`, to be stored as a hint for `owner`.
-    pub(super) fn send_hint(&self, cx: &mut Cx<'_>, fallback: NodeId, owner: NodeId) {
+    pub(super) fn send_hint(&self, cx: &mut Cx<'_>, fallback: MemberId, owner: MemberId) {
         let body = HintMessage::Store {
             epoch: cx.cluster.ring.epoch(),
             key: self.key.clone(),
@@ -154,14 +154,14 @@ impl RecordSender {
     pub(super) fn best_fallback(
         &self,
         cluster: &Cluster,
-        owner: NodeId,
-        copies: &[NodeId],
-        is_free: impl Fn(&NodeId) -> bool,
-    ) -> Option<NodeId> {
+        owner: MemberId,
+        copies: &[MemberId],
+        is_free: impl Fn(&MemberId) -> bool,
+    ) -> Option<MemberId> {
         let fallbacks = cluster.reachable_fallbacks(&self.key, &[owner]);
         fallbacks.into_iter().filter(is_free).min_by_key(|node| {
             let zone = cluster.zone_of(*node);
-            let shares_zone = |copy: &&NodeId| cluster.zone_of(**copy) == zone;
+            let shares_zone = |copy: &&MemberId| cluster.zone_of(**copy) == zone;
             copies.iter().filter(shares_zone).count()
         })
     }
@@ -178,7 +178,7 @@ pub(super) fn may_get_ack_from_new_zone(
     cluster: &Cluster,
     acks: &Acks,
     w: usize,
-    awaited: impl Iterator<Item = NodeId>,
+    awaited: impl Iterator<Item = MemberId>,
 ) -> bool {
     let mut zones: Vec<_> = acks.acknowledging_nodes().map(|node| cluster.zone_of(node)).collect();
     zones.sort_unstable();

@@ -17,7 +17,7 @@ use std::{
 };
 
 use bytes::{BufMut as _, Bytes};
-use quorate_ring::{MEMBERS_MAX, NodeId, NodeUuid};
+use quorate_ring::{MEMBERS_MAX, MemberId, NodeUuid};
 use serde::{Deserialize, Serialize};
 
 use super::{Identity, IncarnationHistory};
@@ -48,7 +48,7 @@ pub struct DataDirAnnouncement {
 pub struct KnownIncarnation {
     /// The member that the data directory belongs to.
     #[serde(rename = "n")]
-    pub node: NodeId,
+    pub node: MemberId,
     /// UUID of the data directory.
     #[serde(rename = "d")]
     pub uuid: NodeUuid,
@@ -82,7 +82,7 @@ pub enum DataDirCheckResult {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IncarnationTable {
     /// The data directories of each member. The one announced last is at the end.
-    known_incarnations: BTreeMap<NodeId, Vec<KnownIncarnation>>,
+    known_incarnations: BTreeMap<MemberId, Vec<KnownIncarnation>>,
     /// The uuids of all these directories.
     uuids: BTreeSet<NodeUuid>,
 }
@@ -92,7 +92,7 @@ impl IncarnationTable {
     /// records it. Returns the verdict, and whether the table has changed.
     pub fn check_rollback_or_clone(
         &mut self,
-        node: NodeId,
+        node: MemberId,
         announcement: &DataDirAnnouncement,
     ) -> (DataDirCheckResult, bool) {
         if self.is_uuid_of_other_node(node, announcement.uuid)
@@ -165,7 +165,7 @@ impl IncarnationTable {
     }
 
     /// Records that two copies of a data directory were used. True if the table has changed.
-    pub fn mark_cloned(&mut self, node: NodeId, uuid: NodeUuid) -> bool {
+    pub fn mark_cloned(&mut self, node: MemberId, uuid: NodeUuid) -> bool {
         let known_incarnations = self.known_incarnations.get_mut(&node).into_iter().flatten();
         let mut found = known_incarnations.filter(|known| known.uuid == uuid && !known.cloned);
         found.next().is_some_and(|known| {
@@ -175,13 +175,13 @@ impl IncarnationTable {
     }
 
     /// Returns the UUID of the member's latest known data directory.
-    pub fn latest_data_dir_uuid(&self, node: NodeId) -> Option<NodeUuid> {
+    pub fn latest_data_dir_uuid(&self, node: MemberId) -> Option<NodeUuid> {
         let known_incarnations = self.known_incarnations.get(&node)?;
         known_incarnations.last().map(|known| known.uuid)
     }
 
     /// Returns the UUID of the member's data directory, if only one is known and it was never cloned.
-    pub fn sole_data_dir_uuid(&self, node: NodeId) -> Option<NodeUuid> {
+    pub fn sole_data_dir_uuid(&self, node: MemberId) -> Option<NodeUuid> {
         match self.known_incarnations.get(&node).map(Vec::as_slice) {
             Some([one]) if !one.cloned => Some(one.uuid),
             Some(_) | None => None,
@@ -196,7 +196,7 @@ impl IncarnationTable {
     /// Returns all known incarnations, starting after the member `last` and wrapping around.
     pub fn iter_wrapping_after_member(
         &self,
-        last: NodeId,
+        last: MemberId,
     ) -> impl Iterator<Item = &KnownIncarnation> {
         let later = self.known_incarnations.range((Excluded(last), Unbounded));
         let all = later.chain(self.known_incarnations.range(..=last));
@@ -204,7 +204,7 @@ impl IncarnationTable {
     }
 
     /// Drops nodes that are no longer in the cluster.
-    pub fn retain(&mut self, keep: impl Fn(NodeId) -> bool) {
+    pub fn retain(&mut self, keep: impl Fn(MemberId) -> bool) {
         for (_, dropped) in self.known_incarnations.extract_if(.., |node, _| !keep(*node)) {
             for known in dropped {
                 self.uuids.remove(&known.uuid);
@@ -212,12 +212,12 @@ impl IncarnationTable {
         }
     }
 
-    fn has_capacity_for_member(&self, node: NodeId) -> bool {
+    fn has_capacity_for_member(&self, node: MemberId) -> bool {
         self.known_incarnations.len() < 2 * MEMBERS_MAX
             || self.known_incarnations.contains_key(&node)
     }
 
-    fn is_uuid_of_other_node(&self, node: NodeId, uuid: NodeUuid) -> bool {
+    fn is_uuid_of_other_node(&self, node: MemberId, uuid: NodeUuid) -> bool {
         let mut own = self.known_incarnations.get(&node).into_iter().flatten();
         !own.any(|known| known.uuid == uuid) && self.uuids.contains(&uuid)
     }
@@ -245,7 +245,7 @@ impl IncarnationTable {
                 let bytes: [u8; 8] = std::array::from_fn(|byte| incarnation[at + byte]);
                 u64::from_le_bytes(bytes)
             };
-            let node = NodeId::new(word(0));
+            let node = MemberId::new(word(0));
             let incarnation = KnownIncarnation {
                 node,
                 uuid: NodeUuid::new(u128::from(word(16)) << 64 | u128::from(word(8))),
@@ -291,7 +291,7 @@ mod tests {
 
     use super::*;
 
-    const NODE: NodeId = NodeId::new(2);
+    const NODE: MemberId = MemberId::new(2);
     const UUID: NodeUuid = NodeUuid::new(7);
 
     fn announcement(uuid: NodeUuid, boot: u64, nonces: &[u64]) -> DataDirAnnouncement {
@@ -372,7 +372,7 @@ mod tests {
         );
         assert_eq!(
             incarnation_table
-                .check_rollback_or_clone(NodeId::new(3), &announcement(UUID, 1, &[1]))
+                .check_rollback_or_clone(MemberId::new(3), &announcement(UUID, 1, &[1]))
                 .0,
             DataDirCheckResult::Rejected
         );
@@ -432,7 +432,7 @@ mod tests {
         incarnation_table
             .check_rollback_or_clone(NODE, &announcement(NodeUuid::new(u128::MAX - 5), 1, &[4]));
         incarnation_table
-            .check_rollback_or_clone(NodeId::new(1), &announcement(NodeUuid::new(1), 1, &[4]));
+            .check_rollback_or_clone(MemberId::new(1), &announcement(NodeUuid::new(1), 1, &[4]));
         incarnation_table.mark_cloned(NODE, UUID);
         let bytes = incarnation_table.to_bytes();
         assert_eq!(IncarnationTable::from_bytes(&bytes), incarnation_table);

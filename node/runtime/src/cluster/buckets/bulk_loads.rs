@@ -13,7 +13,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use quorate_model::versions::mode;
-use quorate_ring::{NodeId, RingEpoch};
+use quorate_ring::{MemberId, RingEpoch};
 use quorate_wire::{
     BucketInfo, Cause, ErrorBody, ErrorCode, WriteGuard,
     bulk_load::{
@@ -251,7 +251,7 @@ impl Catalogue {
     /// Applies a change that is proposed for `epoch`, and returns the bucket's settings.
     pub fn apply_bulk_load_change(
         &mut self,
-        author: NodeId,
+        author: MemberId,
         name: &str,
         change: &BulkLoadChange,
         epoch: RingEpoch,
@@ -291,7 +291,7 @@ impl Catalogue {
 
     fn begin_bulk_load(
         &mut self,
-        author: NodeId,
+        author: MemberId,
         entry: &CatalogueEntry,
         source: &str,
         lease_ms: u32,
@@ -340,7 +340,7 @@ impl Catalogue {
     }
 
     /// Updates a bucket's hidden generations to match `info`, allocating separate index ids for each.
-    pub(super) fn sync_hidden_generation_settings(&mut self, author: NodeId, info: &BucketInfo) {
+    pub(super) fn sync_hidden_generation_settings(&mut self, author: MemberId, info: &BucketInfo) {
         let Some(mut entry) = self.entries.remove(&info.name) else {
             return;
         };

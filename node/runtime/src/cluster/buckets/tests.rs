@@ -6,8 +6,8 @@ use quorate_wire::{BucketOptions, Mode};
 use super::*;
 use crate::fixtures::ring_for;
 
-const A: NodeId = NodeId::new(1);
-const B: NodeId = NodeId::new(2);
+const A: MemberId = MemberId::new(1);
+const B: MemberId = MemberId::new(2);
 
 #[test]
 fn default_bucket_always_exists() {

@@ -14,8 +14,8 @@ fn at(mono_ms: u64, wall_ms: u64) -> ClockReading {
     ClockReading { mono, wall_ms }
 }
 
-fn peer(id: u64) -> NodeId {
-    NodeId::new(id)
+fn peer(id: u64) -> MemberId {
+    MemberId::new(id)
 }
 
 #[test]

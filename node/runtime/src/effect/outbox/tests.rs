@@ -9,12 +9,12 @@ use quorate_wire::Limit;
 
 use super::*;
 use crate::{
-    fixtures::{node_id, ring_change_config, shared_state},
+    fixtures::{member_id, ring_change_config, shared_state},
     message::ring_change::RingMessage,
 };
 
 fn outbox() -> Outbox {
-    Outbox::new(node_id(1), 7)
+    Outbox::new(member_id(1), 7)
 }
 
 fn config_request() -> Message {
@@ -27,7 +27,7 @@ fn config_request() -> Message {
 fn outbox_preserves_output_order() {
     let mut out = outbox();
     out.emit_event(Event::Ready);
-    out.send(node_id(2), TrafficClass::Control, config_request());
+    out.send(member_id(2), TrafficClass::Control, config_request());
     out.persist_node_state(Vec::new(), AfterPersistAction::Nothing);
     assert!(matches!(out.poll_output(), Some(NodeOutput::Event(_))));
     assert!(matches!(out.poll_output(), Some(NodeOutput::Send { .. })));
@@ -38,7 +38,7 @@ fn outbox_preserves_output_order() {
 #[test]
 fn message_to_self_uses_loopback() {
     let mut out = outbox();
-    out.send(node_id(1), TrafficClass::Control, config_request());
+    out.send(member_id(1), TrafficClass::Control, config_request());
     assert!(out.poll_output().is_none(), "the network never sees it");
     assert!(out.poll_message_to_self().is_some());
 }

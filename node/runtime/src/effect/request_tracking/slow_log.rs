@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_wire::SlowRequest;
 
 use super::timeline::{Timeline, names_bucket, truncated_name_text};
@@ -56,8 +56,8 @@ impl SlowLog {
         &self,
         now: Instant,
         limit: u32,
-        me: NodeId,
-        name: impl Fn(NodeId) -> String,
+        me: MemberId,
+        name: impl Fn(MemberId) -> String,
     ) -> Vec<SlowRequest> {
         let cause = |node| {
             if node == me { format!("disk of {}", name(node)) } else { name(node) }

@@ -8,7 +8,7 @@ use super::{
     top_keys::{self, LARGEST_KEYS_PERIOD, REQUEST_RATE_PERIOD},
     *,
 };
-use crate::{fixtures::node_id, message::Role};
+use crate::{fixtures::member_id, message::Role};
 
 const ID: RequestId = RequestId(1);
 
@@ -38,15 +38,15 @@ fn serve(activity: &mut RequestTracker, began: Duration, ms: u64, key: &str, res
 }
 
 fn slow_requests(activity: &RequestTracker, now: Duration, limit: u32) -> Vec<SlowRequest> {
-    let name = |node: NodeId| node.to_string();
-    activity.slow.report(at(now).mono, limit, node_id(1), name)
+    let name = |node: MemberId| node.to_string();
+    activity.slow.report(at(now).mono, limit, member_id(1), name)
 }
 
 #[test]
 fn top_ranks_hot_key_first_within_one_period() {
     let got = Response::Got(GetReply::default());
     for per_second in [100_u32, 20_000] {
-        let mut activity = RequestTracker::new(node_id(1));
+        let mut activity = RequestTracker::new(member_id(1));
         // The key becomes hot after 7 s, and all others are read once.
         for number in 0..12 * per_second {
             let is_hot = number >= 7 * per_second && number % 20 == 0;
@@ -70,7 +70,7 @@ fn top_ranks_hot_key_first_within_one_period() {
 
 #[test]
 fn top_reports_largest_value() {
-    let mut activity = RequestTracker::new(node_id(1));
+    let mut activity = RequestTracker::new(member_id(1));
     for number in 0..5_000_usize {
         let bytes = if number == 3_000 { 9_000 } else { number };
         let put = Request::Put(WriteRequest {
@@ -89,7 +89,7 @@ fn top_reports_largest_value() {
 
 #[test]
 fn slow_log_keeps_slowest_request_despite_flood() {
-    let mut activity = RequestTracker::new(node_id(1));
+    let mut activity = RequestTracker::new(member_id(1));
     let got = Response::Got(GetReply::default());
     let error = |code| Response::Error(ErrorBody::new(code, "why"));
     let rejected = error(ErrorCode::Overloaded);
@@ -114,7 +114,7 @@ fn slow_log_keeps_slowest_request_despite_flood() {
 
 #[test]
 fn dropped_bucket_leaves_top_and_slow_even_with_request_in_progress() {
-    let mut activity = RequestTracker::new(node_id(1));
+    let mut activity = RequestTracker::new(member_id(1));
     let failed = Response::Error(ErrorBody::new(ErrorCode::Overloaded, "why"));
     serve(&mut activity, Duration::ZERO, 0, "finished", &failed);
     activity.begin_client_request(at(Duration::ZERO), ID, &user(), &get("open"));
@@ -129,9 +129,16 @@ fn dropped_bucket_leaves_top_and_slow_even_with_request_in_progress() {
 
 #[test]
 fn tracking_data_of_request_that_never_finishes_is_freed() {
-    let mut activity = RequestTracker::new(node_id(1));
+    let mut activity = RequestTracker::new(member_id(1));
     let write = WriteRequest::default();
-    activity.begin_forwarded_write(at(Duration::ZERO), node_id(2), RpcId(7), &user(), &write, None);
+    activity.begin_forwarded_write(
+        at(Duration::ZERO),
+        member_id(2),
+        RpcId(7),
+        &user(),
+        &write,
+        None,
+    );
     activity.attach_op_to_request(OpHandle(9));
     let got = Response::Got(GetReply::default());
     serve(&mut activity, TIMELINE_AGE_MAX + LEAKED_TIMELINE_SWEEP_INTERVAL, 0, "k", &got);
@@ -152,11 +159,11 @@ fn timeline_blames_unresponsive_replica_replaced_by_fallback() {
     let after = |ms| at(Duration::from_millis(ms));
     let summary = RequestSummary::from_forwarded_write(&WriteRequest::default(), &user());
     let mut timeline = Timeline::new(summary, after(0));
-    timeline.record_call(node_id(2), CallKind::Write, after(0).mono);
-    timeline.record_call(node_id(4), CallKind::Write, after(90).mono);
-    timeline.record_response(node_id(4), CallKind::Write, after(100).mono);
+    timeline.record_call(member_id(2), CallKind::Write, after(0).mono);
+    timeline.record_call(member_id(4), CallKind::Write, after(90).mono);
+    timeline.record_response(member_id(4), CallKind::Write, after(100).mono);
     timeline.end(after(100).mono, &Response::Written(WriteReply::default()));
-    assert_eq!(timeline.slowest_awaited_nodes(), [node_id(2)]);
+    assert_eq!(timeline.slowest_awaited_nodes(), [member_id(2)]);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_wire::{
     ErrorCode, QueryRequest, QuerySource, Request, Response, UpdateKind, WatchedRead, WriteRequest,
     traffic_reports::REPORT_FIELD_BYTES_MAX,
@@ -162,7 +162,7 @@ impl CallKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CallTiming {
     /// The node that was called.
-    pub node: NodeId,
+    pub node: MemberId,
     /// The kind of work requested.
     pub kind: CallKind,
     /// When the call was first sent. Retransmissions do not change this.
@@ -185,7 +185,7 @@ pub struct TraceSpanContext {
 pub struct Timeline {
     pub(super) summary: RequestSummary,
     /// The node that forwarded the request; `None` if the client sent it directly.
-    pub forwarded_by: Option<NodeId>,
+    pub forwarded_by: Option<MemberId>,
     /// When the request arrived.
     pub began: ClockReading,
     /// When the response was sent.
@@ -221,12 +221,12 @@ impl Timeline {
         }
     }
 
-    fn pending_call(&mut self, node: NodeId, kind: CallKind) -> Option<&mut CallTiming> {
+    fn pending_call(&mut self, node: MemberId, kind: CallKind) -> Option<&mut CallTiming> {
         let mut calls = self.calls.iter_mut();
         calls.find(|call| call.node == node && call.kind == kind && call.responded_at.is_none())
     }
 
-    pub(super) fn record_call(&mut self, node: NodeId, kind: CallKind, now: Instant) {
+    pub(super) fn record_call(&mut self, node: MemberId, kind: CallKind, now: Instant) {
         if self.pending_call(node, kind).is_some() {
             return;
         }
@@ -241,7 +241,7 @@ impl Timeline {
         }
     }
 
-    pub(super) fn record_response(&mut self, node: NodeId, kind: CallKind, now: Instant) {
+    pub(super) fn record_response(&mut self, node: MemberId, kind: CallKind, now: Instant) {
         if let Some(call) = self.pending_call(node, kind) {
             call.responded_at = Some(now);
         }
@@ -312,8 +312,8 @@ impl Timeline {
 
     /// Returns the nodes that the request waited for during at least 25 % of its duration, longest wait
     /// first.
-    pub(super) fn slowest_awaited_nodes(&self) -> Vec<NodeId> {
-        let mut waits = BTreeMap::<NodeId, Duration>::new();
+    pub(super) fn slowest_awaited_nodes(&self) -> Vec<MemberId> {
+        let mut waits = BTreeMap::<MemberId, Duration>::new();
         for call in &self.calls {
             *waits.entry(call.node).or_default() += self.time_waited_for_call(call);
         }

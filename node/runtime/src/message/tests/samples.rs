@@ -26,7 +26,7 @@ use quorate_model::{
         strong::Round,
     },
 };
-use quorate_ring::{NodeId, NodeUuid, Placement, RingEpoch};
+use quorate_ring::{MemberId, NodeUuid, Placement, RingEpoch};
 use quorate_wire::{
     CompactionStatus, Condition, ErrorBody, ErrorCode, Limit, NodeStatus, Response, WriteRequest,
 };
@@ -129,7 +129,7 @@ fn key(token: u64) -> RecordKey {
 
 fn update(node: u64, state: MemberState) -> MemberUpdate {
     MemberUpdate {
-        node: NodeId::new(node),
+        node: MemberId::new(node),
         uuid: NodeUuid::new(0xabcd),
         boot: 2,
         incarnation: 5,
@@ -186,8 +186,8 @@ fn replication() -> Vec<Message> {
         [ReplicaKeyState::Absent, ReplicaKeyState::Present(RECORD), ReplicaKeyState::Unreadable];
     let mut all = vec![
         Message::Relay(Box::new(RelayedReplicate {
-            coordinator: NodeId::new(1),
-            forward_to: vec![NodeId::new(2)],
+            coordinator: MemberId::new(1),
+            forward_to: vec![MemberId::new(2)],
             id: ID,
             epoch: RingEpoch::FIRST,
             key: key(1),
@@ -275,8 +275,8 @@ fn forwarding_and_status() -> Vec<Message> {
 fn gossip() -> Vec<Message> {
     let message =
         |kind, updates| Message::Gossip(Gossip { kind, me: update(1, MemberState::Up), updates });
-    let request = MessageKind::PingRequest { number: 8, target: NodeId::new(2) };
-    let page = MessageKind::Push { first: NodeId::new(1), last: NodeId::new(9) };
+    let request = MessageKind::PingRequest { number: 8, target: MemberId::new(2) };
+    let page = MessageKind::Push { first: MemberId::new(1), last: MemberId::new(9) };
     vec![
         message(MessageKind::Ping(8), Vec::new()),
         message(MessageKind::Ack(8), vec![update(2, MemberState::Suspect)]),
@@ -294,7 +294,7 @@ fn announcements() -> Vec<Message> {
     let boot = 2;
     let announcement = DataDirAnnouncement { uuid, boot, incarnations };
     let known = KnownIncarnation {
-        node: NodeId::new(3),
+        node: MemberId::new(3),
         uuid: NodeUuid::new(0xef),
         number: 7,
         nonce: 8,
@@ -333,7 +333,7 @@ pub(super) fn record_key() -> RecordKey {
 
 fn report() -> PeerSyncReport {
     PeerSyncReport {
-        peer: NodeId::new(2),
+        peer: MemberId::new(2),
         placement: Placement::new(3),
         root: 4,
         is_initiator: true,
@@ -395,7 +395,7 @@ fn handoff() -> Vec<Message> {
 fn hint() -> Vec<Message> {
     let key = RecordKey::new(u64::MAX, BucketId(1), "key".into());
     let epoch = RingEpoch::new(1);
-    let owner = NodeId::new(2);
+    let owner = MemberId::new(2);
     let totals =
         HintTotals { count: 3, bytes: 4, oldest_ms: 5, per_minute: 6, last_error: "t".to_owned() };
     let bodies = vec![

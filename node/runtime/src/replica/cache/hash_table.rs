@@ -13,7 +13,7 @@ use quorate_model::storage::{
     RecordKey,
     expiry_gc_schedule::{ScheduledTask, ScheduledTaskKind},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
@@ -135,7 +135,7 @@ pub(super) struct HashTable {
 }
 
 impl HashTable {
-    pub(super) fn new(slots_max: usize, me: NodeId) -> Self {
+    pub(super) fn new(slots_max: usize, me: MemberId) -> Self {
         let sets = slots_max.min(u32::MAX as usize) / SLOTS_PER_SET;
         Self { sets: vec![None; sets], salt: me.get(), displaced: 0 }
     }
@@ -149,7 +149,7 @@ impl HashTable {
         let RecordKey { token, bucket, key } = &location.key;
         // All items of a collection share one token, so mix in a hash of the item's key.
         let item = if bucket.is_sorted_bucket() { xxh3_64(key) } else { 0 };
-        let owner = location.hint_for.map_or(0, NodeId::get);
+        let owner = location.hint_for.map_or(0, MemberId::get);
         let words = [token ^ item, bucket.0, owner, self.salt].map(u64::to_le_bytes);
         let hash = xxh3_64(words.as_flattened());
         let set = usize::try_from(hash >> 32).unwrap_or_default() % self.sets.len().max(1);

@@ -19,7 +19,7 @@ use crate::{
 
 fn cache(cache_bytes_max: usize, record_hashes_max: usize) -> RecordCache {
     let limits = Limits { cache_bytes_max, record_hashes_max, ..Limits::default() };
-    RecordCache::new(&limits, NodeId::new(1))
+    RecordCache::new(&limits, MemberId::new(1))
 }
 
 fn location(token: u64, key: u64) -> Location {
@@ -118,7 +118,7 @@ proptest! {
         let mut model: BTreeMap<Location, Option<Bytes>> = BTreeMap::new();
         for (id, (key, action, value_bytes)) in (1..).zip(steps) {
             let mut location = location(key / 2, key);
-            location.hint_for = (key >= 20 && action > 0).then(|| NodeId::new(key));
+            location.hint_for = (key >= 20 && action > 0).then(|| MemberId::new(key));
             match action {
                 0 => {
                     cache.insert_absence(&location);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_ring::MachineId;
+use quorate_ring::NodeId;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -74,14 +74,14 @@ impl LoadView {
     pub(crate) fn new(
         history: &BTreeMap<u64, OneSecondLoad>,
         now: u64,
-        nodes: Vec<(MachineId, String)>,
+        nodes: Vec<(NodeId, String)>,
     ) -> Self {
         let until = now.saturating_sub(REPORT_DELAY_SECONDS);
         let last = |count: u64, end: u64| history.range(end.saturating_sub(count - 1)..=end);
         let window = |end| last(AVERAGING_WINDOW_SECONDS, end).map(|(_, sum)| sum);
         let seconds = last(HISTORY_SECONDS, until).map(|(at, sum)| SecondView {
             at: *at,
-            reported: sum.nodes.keys().map(|id| id.machine()).collect::<BTreeSet<_>>().len(),
+            reported: sum.nodes.keys().map(|id| id.node()).collect::<BTreeSet<_>>().len(),
             reads: sum.reads,
             writes: sum.writes,
             others: sum.other_requests,
@@ -97,7 +97,7 @@ impl LoadView {
         #[expect(clippy::cast_precision_loss, reason = "the counts are small")]
         let rate = |node| {
             let requests = |second: &OneSecondLoad| {
-                let shards = second.nodes.iter().filter(|(id, _)| id.machine() == node);
+                let shards = second.nodes.iter().filter(|(id, _)| id.node() == node);
                 shards.map(|(_, count)| *count).reduce(|sum, count| sum + count)
             };
             let counts: Vec<u64> = window(until).filter_map(requests).collect();
@@ -113,17 +113,17 @@ impl LoadView {
 
 #[cfg(test)]
 mod tests {
-    use quorate_ring::NodeId;
+    use quorate_ring::MemberId;
 
     use super::*;
 
     #[test]
     fn load_of_shards_is_summed_by_node() {
         let nodes = [("n1", 3), ("n1/1", 4), ("n2/1", 5)];
-        let nodes = nodes.map(|(name, requests)| (NodeId::from_name(name), requests)).into();
+        let nodes = nodes.map(|(name, requests)| (MemberId::from_name(name), requests)).into();
         let history = [(100, OneSecondLoad { nodes, ..OneSecondLoad::default() })].into();
         let names =
-            ["n1", "n2", "n3"].map(|name| (NodeId::from_name(name).machine(), name.to_owned()));
+            ["n1", "n2", "n3"].map(|name| (MemberId::from_name(name).node(), name.to_owned()));
         let view = LoadView::new(&history, 102, names.into());
         assert_eq!(view.seconds[0].reported, 2);
         assert!(view.nodes.into_values().eq([Some(7.0), Some(5.0), None]));

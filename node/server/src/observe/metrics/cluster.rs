@@ -17,7 +17,7 @@ use prometheus_client::{
 };
 use quorate_client::tls::CertificateExpiry;
 use quorate_dynamo::retry_watermark::WatermarkStatus;
-use quorate_ring::{ClusterConfig, ClusterVersion, NodeId, Phase, Placement, Ring};
+use quorate_ring::{ClusterConfig, ClusterVersion, MemberId, Phase, Placement, Ring};
 use quorate_runtime::message::{anti_entropy::PeerSyncReport, ring_change::RingChangeProgress};
 use quorate_wire::{GcBlocker, SiteLag};
 
@@ -52,7 +52,7 @@ pub(crate) struct ClusterMetrics {
 /// A snapshot of the node's role in its cluster, from which the gauges are updated.
 pub(crate) struct ClusterGaugeSnapshot<'a> {
     pub(crate) config: &'a ClusterConfig,
-    pub(crate) me: NodeId,
+    pub(crate) me: MemberId,
     /// True if all other members are reachable, and support the cluster version of this release.
     pub(crate) are_peers_upgraded: bool,
     /// The placements that buckets use.
@@ -300,7 +300,7 @@ impl ClusterMetrics {
 
 /// Counts a node's stable, incoming and outgoing partitions. During a resize, counts in the ring that has
 /// more partitions.
-fn count_partitions(config: &ClusterConfig, me: NodeId, placements: &[Placement]) -> [i64; 3] {
+fn count_partitions(config: &ClusterConfig, me: MemberId, placements: &[Placement]) -> [i64; 3] {
     let reading = config.ring_for_reads();
     let other = config.write_only_ring().unwrap_or_else(|| reading.clone());
     let (before, after) = match config.phase {
@@ -341,8 +341,8 @@ mod tests {
 
     #[test]
     fn partitions_count_as_stable_incoming_or_outgoing() {
-        let old = NodeId::from_name("n1");
-        let new = NodeId::from_name("n2");
+        let old = MemberId::from_name("n1");
+        let new = MemberId::from_name("n2");
         let uuid = |_| NodeUuid::new(1);
         let stable = ClusterConfig::initial(ring(&["n1"], 64));
         assert_eq!(count_partitions(&stable, old, &[Placement::new(1)]), [64, 0, 0]);
@@ -361,7 +361,7 @@ mod tests {
         let mut now = ClusterGaugeSnapshot {
             are_peers_upgraded: true,
             config: &config,
-            me: NodeId::from_name("n1"),
+            me: MemberId::from_name("n1"),
             placements: &[Placement::new(3)],
             site_lags: &[],
             gc_blocker: None,

@@ -4,7 +4,7 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge},
     registry::{Registry, Unit},
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::message::hint::HintTotals;
 
 use super::register::{register_family, register_unlabelled};
@@ -71,9 +71,9 @@ impl HintMetrics {
     /// hints are held for it.
     pub(crate) fn update_gauges(
         &self,
-        totals: &[(NodeId, HintTotals)],
+        totals: &[(MemberId, HintTotals)],
         bytes_max: usize,
-        name: &dyn Fn(NodeId) -> String,
+        name: &dyn Fn(MemberId) -> String,
     ) {
         let value = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
         for family in [&self.pending, &self.bytes, &self.oldest_age] {

@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::message::ClientTrafficReport;
 use quorate_wire::{ErrorCode, Response};
 
@@ -49,7 +49,7 @@ pub(crate) struct LoadHistory {
 #[derive(Debug, Default)]
 struct LoadSubscribers {
     /// When each peer last announced that it is watching, in Unix seconds.
-    watchers: BTreeMap<NodeId, u64>,
+    watchers: BTreeMap<MemberId, u64>,
     /// This node's recent non-empty reports.
     reports: VecDeque<ClientTrafficReport>,
 }
@@ -64,7 +64,7 @@ const fn is_subscription_active(since: u64, now: u64) -> bool {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OneSecondLoad {
     /// The requests of each node that has reported.
-    pub(crate) nodes: BTreeMap<NodeId, u64>,
+    pub(crate) nodes: BTreeMap<MemberId, u64>,
     pub(crate) reads: u64,
     pub(crate) writes: u64,
     pub(crate) other_requests: u64,
@@ -141,7 +141,7 @@ impl LoadHistory {
     pub(crate) fn save_report_and_list_subscribers(
         &self,
         report: &ClientTrafficReport,
-    ) -> Vec<NodeId> {
+    ) -> Vec<MemberId> {
         let now = report.second;
         let mut subscribers = self.lock_load_subscribers();
         let LoadSubscribers { watchers, reports } = &mut *subscribers;
@@ -153,7 +153,7 @@ impl LoadHistory {
     }
 
     /// Registers or renews a watcher. For a new one, returns the reports that it may have missed.
-    pub(crate) fn add_load_subscriber(&self, now: u64, peer: NodeId) -> Vec<ClientTrafficReport> {
+    pub(crate) fn add_load_subscriber(&self, now: u64, peer: MemberId) -> Vec<ClientTrafficReport> {
         let mut subscribers = self.lock_load_subscribers();
         match subscribers.watchers.insert(peer, now) {
             Some(since) if is_subscription_active(since, now) => Vec::new(),
@@ -166,7 +166,7 @@ impl LoadHistory {
     }
 
     /// Adds a report to the history, and forgets the seconds that are too far from the second `now`.
-    pub(crate) fn record_report(&self, now: u64, from: NodeId, report: &ClientTrafficReport) {
+    pub(crate) fn record_report(&self, now: u64, from: MemberId, report: &ClientTrafficReport) {
         let retained = now.saturating_sub(RETENTION_SECONDS)..=now + CLOCK_SKEW_SECONDS;
         let mut history = self.lock_history();
         let is_new = !history.contains_key(&report.second);
@@ -267,8 +267,8 @@ mod tests {
         slow.count_request(Op::Put, &error(ErrorCode::Unavailable), Duration::ZERO);
         slow.count_request(Op::Keys, &error(ErrorCode::Denied), Duration::ZERO);
         slow.count_request(Op::Admin, &error(ErrorCode::Denied), Duration::ZERO);
-        fast.record_report(8, NodeId::new(1), &fast.take_report(7));
-        fast.record_report(8, NodeId::new(2), &slow.take_report(7));
+        fast.record_report(8, MemberId::new(1), &fast.take_report(7));
+        fast.record_report(8, MemberId::new(2), &slow.take_report(7));
 
         let sum = &fast.snapshot_and_subscribe(8)[&7];
         assert_eq!((sum.reads, sum.writes, sum.other_requests), (100, 1, 1));
@@ -283,7 +283,7 @@ mod tests {
     #[test]
     fn newly_opened_dashboard_counts_earlier_load_reports_once() {
         let (busy, watcher) = (LoadHistory::new(), LoadHistory::new());
-        let (from, to) = (NodeId::new(1), NodeId::new(2));
+        let (from, to) = (MemberId::new(1), MemberId::new(2));
         let [first, _] = [100, 101].map(|second| {
             busy.count_request(Op::Get, &get_response(), Duration::ZERO);
             let report = busy.take_report(second);
@@ -321,7 +321,7 @@ mod tests {
     fn load_history_is_bounded_despite_clock_skew() {
         let load = LoadHistory::new();
         for second in (0..2_000).chain([u64::MAX]) {
-            load.record_report(1_000, NodeId::new(1), &load.take_report(second));
+            load.record_report(1_000, MemberId::new(1), &load.take_report(second));
         }
         let retained = 1_000 - RETENTION_SECONDS..=1_000 + CLOCK_SKEW_SECONDS;
         assert!(load.snapshot_and_subscribe(1_000).into_keys().eq(retained));

@@ -10,7 +10,7 @@ use quorate_model::storage::{
     BucketId, RecordKey,
     lost_range::{LostTokenRange, is_in_lost_range},
 };
-use quorate_ring::{NodeId, Token};
+use quorate_ring::{MemberId, Token};
 use quorate_runtime::{cluster::Cluster, context::Cx, message::range_read::MissingRanges};
 
 use crate::ring_changes::transfer::plan::TokenRangePull;
@@ -88,7 +88,7 @@ pub(super) fn difference(
 }
 
 /// Returns the replicas that serve reads. While data moves, these are the old ones.
-fn replicas_serving_reads(cluster: &Cluster, bucket: BucketId, token: u64) -> Vec<NodeId> {
+fn replicas_serving_reads(cluster: &Cluster, bucket: BucketId, token: u64) -> Vec<MemberId> {
     cluster.owners(&RecordKey::new(token, bucket, <_>::default()))
 }
 
@@ -107,9 +107,9 @@ pub(super) fn is_strong_bucket(cluster: &Cluster, bucket: Option<BucketId>) -> b
 #[derive(Debug)]
 pub(super) struct LostRangesByReplica<'a> {
     cluster: &'a Cluster,
-    gaps: BTreeMap<NodeId, Vec<LostTokenRange>>,
+    gaps: BTreeMap<MemberId, Vec<LostTokenRange>>,
     /// The ranges that were pulled from a node while it did not count for reads.
-    incomplete: BTreeMap<NodeId, Vec<LostTokenRange>>,
+    incomplete: BTreeMap<MemberId, Vec<LostTokenRange>>,
 }
 
 impl<'a> LostRangesByReplica<'a> {

@@ -2,7 +2,7 @@
 
 use quorate_runtime::{
     cluster::buckets::Catalogue,
-    fixtures::{member, node_id, ring_for},
+    fixtures::{member, member_id, ring_for},
     message::{
         Message, RpcId,
         ring_change::{ConfirmEpoch, RingMessage},
@@ -19,7 +19,7 @@ fn race_bucket_drop(later: usize) -> &'static str {
     let config = fixture.config();
     let mut catalogue = Catalogue::with_default_bucket(3);
     let options = BucketOptions::default();
-    catalogue.create(node_id(2), "carts", &options, &ring_for(3)).unwrap();
+    catalogue.create(member_id(2), "carts", &options, &ring_for(3)).unwrap();
     let created = config.with_buckets(catalogue.to_bytes().into(), "created".to_owned());
     fixture.adopt_config(&created);
     let drop = fixture.request(BucketChange::Drop.for_bucket("carts").with_timeout(0));
@@ -87,7 +87,7 @@ fn bucket_change_waits_for_confirmation_from_live_node_outside_ring() {
     let [(to, (id, epoch))] = confirms[..] else {
         panic!("{confirms:?}");
     };
-    assert_eq!((to, epoch), (node_id(2), fixture.config().epoch));
+    assert_eq!((to, epoch), (member_id(2), fixture.config().epoch));
     assert!(fixture.reply_for(create).is_none(), "n2 does not know the bucket");
     let message = RingMessage::Confirmed;
     fixture.receive(2, Message::Ring { id, message });
@@ -98,14 +98,14 @@ fn bucket_change_waits_for_confirmation_from_live_node_outside_ring() {
 fn bucket_change_is_confirmed_once_config_is_durable() {
     let mut fixture = Fixture::new(3);
     let mut catalogue = Catalogue::with_default_bucket(3);
-    catalogue.create(node_id(2), "carts", &BucketOptions::default(), &ring_for(3)).unwrap();
+    catalogue.create(member_id(2), "carts", &BucketOptions::default(), &ring_for(3)).unwrap();
     let config = fixture.config().with_buckets(catalogue.to_bytes().into(), String::new());
     let id = RpcId(7);
     let ring = |message| Message::Ring { id, message };
     fixture.receive(2, ring(RingMessage::Confirm(ConfirmEpoch { epoch: config.epoch })));
     fixture.hold_disk_completions();
     fixture.adopt_config(&config);
-    let confirmed = (node_id(2), ring(RingMessage::Confirmed));
+    let confirmed = (member_id(2), ring(RingMessage::Confirmed));
     assert!(!fixture.sent.contains(&confirmed));
     fixture.release_disk_completions();
     assert!(fixture.sent.contains(&confirmed));

@@ -46,14 +46,14 @@ fn acknowledged(fixture: &mut Fixture) -> Option<bool> {
 /// Returns a key that `n1` owns now, and whose owners change under `config` if and only if `moves`.
 fn key(fixture: &Fixture, config: &ClusterConfig, moves: bool) -> String {
     fixture.find_key(|record_key, owners| {
-        owners.contains(&node_id(1))
+        owners.contains(&member_id(1))
             && config.may_change_token_owners(Token::new(record_key.token)) == moves
     })
 }
 
 #[test]
 fn new_owner_pulls_from_all_old_owners_except_dead() {
-    for dead in [None, Some(node_id(5))] {
+    for dead in [None, Some(member_id(5))] {
         let mut fixture = Fixture::new(5);
         let before = fixture.config().ring;
         let mut without = ring_change_config(&fixture.config(), &[1, 2, 3, 4]);
@@ -63,10 +63,10 @@ fn new_owner_pulls_from_all_old_owners_except_dead() {
         assert!(!pulled.is_empty());
         for (_, tokens) in &pulled {
             let same = pulled.iter().filter(|(_, other)| other == tokens);
-            let mut sources: Vec<NodeId> = same.map(|(from, _)| *from).collect();
+            let mut sources: Vec<MemberId> = same.map(|(from, _)| *from).collect();
             let owners = before.owners(Token::new(*tokens.start()), Placement::new(3));
             let mut owners = owners.to_vec();
-            owners.retain(|owner| *owner != node_id(1) && Some(*owner) != dead);
+            owners.retain(|owner| *owner != member_id(1) && Some(*owner) != dead);
             sources.sort_unstable();
             owners.sort_unstable();
             assert_eq!(sources, owners);
@@ -103,8 +103,8 @@ fn later_sources_skip_already_transferred_records() {
     let config = ring_change_config(&fixture.config(), &[1, 2, 3, 4]);
     let key = fixture.find_key(|record_key, owners| {
         let token = Token::new(record_key.token);
-        !owners.contains(&node_id(1))
-            && config.ring.owners(token, Placement::new(3)).contains(&node_id(1))
+        !owners.contains(&member_id(1))
+            && config.ring.owners(token, Placement::new(3)).contains(&member_id(1))
     });
     let record_key = fixture.record_key(&key);
     let row = row(&record_key, fixture.record_written_by_peer(&key, "value"));
@@ -130,7 +130,7 @@ fn transfer_omits_records_receiver_already_has() {
     fixture.expect_written(put);
     let record_key = fixture.record_key(&key);
     let record = fixture.read_raw_record(&key).expect("it is stored");
-    let mut hasher = RecordHasher::new(&fixture.node.shared.cluster.context_key, node_id(9));
+    let mut hasher = RecordHasher::new(&fixture.node.shared.cluster.context_key, member_id(9));
     let store_key = record_key.store_key();
     let hash = hasher.hash_stored_bytes(&store_key, &record);
     for (hashes, expected) in [(hash ^ 1, 1), (hash, 0)] {
@@ -227,7 +227,7 @@ fn newer_epoch_message_waits_for_config() {
     let key = fixture.find_owned_or_unowned_key(true);
     replicate(&mut fixture, &key, config.epoch);
     assert_eq!(acknowledged(&mut fixture), None);
-    assert_eq!(take_ring_messages(&mut fixture), [(node_id(2), RingMessage::FetchConfig)]);
+    assert_eq!(take_ring_messages(&mut fixture), [(member_id(2), RingMessage::FetchConfig)]);
     fixture.adopt_config(&config);
     assert_eq!(acknowledged(&mut fixture), Some(true));
 }
@@ -243,7 +243,7 @@ fn former_owner() -> (Fixture, String) {
     let config = stable_config(&fixture.config(), &[1, 2, 3, 4]);
     let key = fixture.find_key(|record_key, _| {
         let owners = config.ring.owners(Token::new(record_key.token), Placement::new(3));
-        !owners.contains(&node_id(1))
+        !owners.contains(&member_id(1))
     });
     let put = fixture.put(&key, |write| write.w = Some(1));
     fixture.expect_written(put);
@@ -367,6 +367,6 @@ fn connection_error_is_reported_only_while_peer_is_unreachable() {
     fixture.node.shared.cluster.host_status.unreachable =
         vec![("n2".to_owned(), quorate_wire::ConnectCause::Other, "refused".to_owned())];
     assert_eq!(fixture.node.state_view().status().unreachable, []);
-    fixture.stop_peer(node_id(2));
+    fixture.stop_peer(member_id(2));
     assert_eq!(fixture.node.state_view().status().unreachable.len(), 1);
 }

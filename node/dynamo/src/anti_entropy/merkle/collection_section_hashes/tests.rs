@@ -13,7 +13,7 @@ use quorate_model::{
         fixtures::{dot_allocator, put},
     },
 };
-use quorate_ring::NodeId;
+use quorate_ring::MemberId;
 use quorate_runtime::replica::PriorState;
 
 use super::*;
@@ -23,7 +23,7 @@ const ITEMS: u8 = 24;
 type Rows = BTreeMap<Bytes, Bytes>;
 
 fn hasher() -> RecordHasher {
-    RecordHasher::new(&ContextMacKey::new([1; 32]), NodeId::new(1))
+    RecordHasher::new(&ContextMacKey::new([1; 32]), MemberId::new(1))
 }
 
 fn item(number: u8) -> RecordKey {

@@ -90,7 +90,7 @@ impl ForestFixture {
         let secret = ContextMacKey::new([1; 32]);
         let identity = Identity {
             cluster: 1,
-            node: NodeId::new(1),
+            node: MemberId::new(1),
             uuid: NodeUuid::new(7),
             boot_count: 1,
             total_starts: 1,
@@ -104,7 +104,7 @@ impl ForestFixture {
         let options = BucketOptions::default();
         catalogue.create(me, BUCKET, &options, &ring_for(3)).unwrap();
         let mut forest =
-            MerkleForest::new(&secret, NodeId::new(1), (NodeUuid::new(7), 1), MerkleDepth::MIN);
+            MerkleForest::new(&secret, MemberId::new(1), (NodeUuid::new(7), 1), MerkleDepth::MIN);
         forest.restore_hash_page(&Ok(Vec::new()), false, &catalogue);
         Self {
             disk: FakeDisk::default(),
@@ -192,7 +192,7 @@ impl ForestFixture {
         let (items, _) = self.disk.scan(&Bytes::new(), &Bytes::new(), usize::MAX).unwrap();
         let differs = self.forest.verify_trees_against_records(
             &self.secret,
-            NodeId::new(1),
+            MemberId::new(1),
             &items,
             &self.catalogue,
         );
