@@ -60,7 +60,7 @@ const ACYCLIC_CRATES: [&str; 13] = [
     "node/core/src",
     "node/redis/src",
     "node/store/src",
-    "node/src",
+    "node/cli",
 ];
 
 /// A crate, a module in it, and that module's layers, lowest first. A layer imports only from earlier ones.
@@ -90,8 +90,8 @@ const LAYERS: &[(&str, &[&str], &str)] = &[
         "view config os simulated_network memory access observe net disk host quic http redis boot",
     ),
     (
-        "node/src",
-        &["cli"],
+        "node/cli",
+        &[],
         "failure files help_examples terminal bulk data maintenance cluster node_setup arguments help \
          dispatch shell dev",
     ),
@@ -188,10 +188,10 @@ fn files_and_lines_stay_within_length_limits() {
 /// The output module and the log escape what they print, so nothing may bypass them.
 #[test]
 fn only_output_module_and_log_write_to_standard_streams() {
-    let writers = ["node/src/cli/terminal/output.rs", "node/server/src/observe/logging.rs"];
+    let writers = ["node/cli/terminal/output.rs", "node/server/src/observe/logging.rs"];
     let mut problems = Vec::new();
     for SourceFile { path, text } in sources() {
-        let is_program = path.starts_with("node/src/") || path.starts_with("node/server/src/");
+        let is_program = path.starts_with("node/cli/") || path.starts_with("node/server/src/");
         let text = text.replace("().is_terminal()", "");
         let mut calls = ["stdout()", "stderr()", "print!(", "println!("].into_iter();
         if is_program
@@ -278,7 +278,10 @@ fn dev_dependencies_enable_no_extra_features() {
 #[test]
 fn sources_have_no_mod_rs_files() {
     let sources = sources().into_iter().map(|source| source.path);
-    let found = sources.filter(|path| path.contains("/src/") && path.ends_with("/mod.rs"));
+    let found = sources.filter(|path| {
+        ["/src/", "node/cli/", "/simulator/"].iter().any(|part| path.contains(part))
+            && path.ends_with("/mod.rs")
+    });
     assert_no_problems(&found.collect::<Vec<_>>());
 }
 

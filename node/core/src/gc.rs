@@ -34,7 +34,7 @@
 //!   later were read after the fence.
 //!
 //! Two rounds, with the fence in the vote, are not enough: a member that is fenced early could read
-//! from an owner that does not have the tombstone yet (the search in `tests/src/model_check/gc.rs`
+//! from an owner that does not have the tombstone yet (the search in `tests/simulator/model_check/gc.rs`
 //! finds the loss).
 //!
 //! What else could go wrong:

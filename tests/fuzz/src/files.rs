@@ -13,7 +13,7 @@
 use std::{fs, io::Write as _, path::Path};
 
 use flate2::{Compression, write::GzEncoder};
-use quorate_node::cli::{read_backup_offline, read_import_offline};
+use quorate_node::{read_backup_offline, read_import_offline};
 
 use crate::redis;
 
