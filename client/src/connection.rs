@@ -4,4 +4,3 @@ pub(crate) mod handshake;
 pub(crate) mod io_runtime;
 pub(crate) mod node_connection;
 pub(crate) mod node_state;
-pub(crate) mod pending_requests;

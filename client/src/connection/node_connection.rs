@@ -17,6 +17,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use quinn::{Connection, RecvStream, SendStream};
+use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 use tokio::{
     sync::{Notify, Semaphore, oneshot},
     task::yield_now,
@@ -24,10 +25,7 @@ use tokio::{
 };
 use tokio_util::task::TaskTracker;
 
-use crate::{
-    connection::pending_requests::PendingRequests, policy::node_selection::NEARBY_RTT_MARGIN,
-    transport::close,
-};
+use crate::{policy::node_selection::NEARBY_RTT_MARGIN, transport::close};
 use quorate_wire::{
     EncodeError, Frame, FrameReader, Limit, Request, TraceParent,
     frame::{append_cancel, kind},
@@ -82,10 +80,18 @@ struct ConnectionState {
     send_buffer: BytesMut,
     /// The number of requests in `send_buffer`.
     unsent: usize,
-    pending: PendingRequests<oneshot::Sender<Frame>>,
+    /// A request's id is its key, which is never zero. A reused slot gets a new key, so a late response to a
+    /// cancelled request reaches nobody.
+    pending: SlotMap<DefaultKey, oneshot::Sender<Frame>>,
     closed: bool,
     liveness: LivenessProbeState,
     transfers: Transfers,
+}
+
+impl ConnectionState {
+    fn take_pending(&mut self, id: u64) -> Option<oneshot::Sender<Frame>> {
+        self.pending.remove(KeyData::from_ffi(id).into())
+    }
 }
 
 /// The latest signs that a connection is busy with moving data, for which requests may have to wait.
@@ -163,7 +169,7 @@ impl NodeConnection {
             shared: Mutex::new(ConnectionState {
                 send_buffer: BytesMut::new(),
                 unsent: 0,
-                pending: PendingRequests::new(),
+                pending: SlotMap::new(),
                 closed: false,
                 liveness: LivenessProbeState {
                     datagrams: 0,
@@ -247,9 +253,9 @@ impl NodeConnection {
                 return Err(SendError::Full(Limit::LaneRequests));
             }
             let start = shared.send_buffer.len();
-            let id = shared.pending.insert(sender);
+            let id = shared.pending.insert(sender).data().as_ffi();
             if let Err(error) = request.append_to(&mut shared.send_buffer, id) {
-                shared.pending.take(id);
+                shared.take_pending(id);
                 return Err(SendError::Encode(error));
             }
             if let Some(parent) = parent.filter(|_| self.accepts_traces) {
@@ -303,7 +309,7 @@ impl NodeConnection {
     /// Cancels a request whose response is no longer needed: frees its slot and tells the node.
     fn cancel_request(&self, id: u64) {
         let mut shared = self.lock_state();
-        let waited = shared.pending.take(id).is_some();
+        let waited = shared.take_pending(id).is_some();
         if waited && !shared.closed {
             let was_empty = shared.send_buffer.is_empty();
             append_cancel(&mut shared.send_buffer, id);
@@ -326,7 +332,7 @@ impl NodeConnection {
             let mut shared = self.lock_state();
             shared.closed = true;
             shared.send_buffer = BytesMut::new();
-            shared.pending.drain()
+            std::mem::take(&mut shared.pending)
         };
         self.quic.close(code.into(), b"");
         self.wake_writer.notify_one();
@@ -459,7 +465,7 @@ impl NodeConnection {
         if !frames.is_empty() {
             shared.transfers.busy_checks = 0;
         }
-        frames.drain(..).filter_map(|frame| Some((shared.pending.take(frame.id)?, frame))).collect()
+        frames.drain(..).filter_map(|frame| Some((shared.take_pending(frame.id)?, frame))).collect()
     }
 }
 
