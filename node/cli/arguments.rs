@@ -5,7 +5,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Parser, Subcommand, builder::FalseyValueParser};
-use quorate_server::view::text_formats::parse_timeout;
+use quorate_view::text_formats::parse_timeout;
 
 use crate::{
     bulk::BulkCommand, cluster::ClusterCommand, data::DataCommand, help_examples::examples,

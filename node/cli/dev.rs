@@ -19,6 +19,7 @@ use std::{
 use clap::CommandFactory as _;
 use nix::libc::{SIGHUP, SIGINT, SIGTERM};
 use quorate_client::Profile;
+use quorate_view::quoting::quote_shell_argument;
 use serde_json::json;
 
 use self::{
@@ -39,7 +40,7 @@ use crate::{
     },
     terminal::{
         output::{OutputFormat, exit_if_pipe_closed, print_line, print_to_stderr, write_stdout},
-        quoting::{program_path, quote_shell_argument},
+        program::program_path,
         signals::SignalListener,
     },
 };

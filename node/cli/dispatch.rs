@@ -7,6 +7,7 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{ArgMatches, parser::ValueSource};
 use quorate_client::{Client, ConnectError, Error, Profile, ProfileError};
+use quorate_view::quoting;
 use quorate_wire::{Cause, ErrorCode};
 
 use crate::{
@@ -14,7 +15,7 @@ use crate::{
     cluster::{ClusterCommand, ClusterSubcommand},
     failure::Failure,
     help::manual,
-    terminal::{output::CommandOutput, quoting},
+    terminal::output::CommandOutput,
 };
 
 /// The nodes to connect to, and the timeout.

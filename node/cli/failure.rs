@@ -3,7 +3,7 @@
 use std::{fmt, io};
 
 use quorate_client::{Error, raw};
-use quorate_server::view::{self, escape::escape_text};
+use quorate_view::escape::escape_text;
 use quorate_wire::{Cause, ErrorBody, ErrorCode};
 use serde_json::{Value, json};
 
@@ -50,7 +50,7 @@ impl Failure {
 
     pub(crate) fn to_json(&self) -> Value {
         let message = escape_text(&self.message, MESSAGE_BYTES_MAX);
-        view::error::error_json_from_parts(self.code, &message, &self.details)
+        quorate_view::error::error_json_from_parts(self.code, &message, &self.details)
     }
 }
 
@@ -67,7 +67,7 @@ impl From<ErrorBody> for Failure {
         body.advice = None;
         Self {
             code: body.code,
-            details: view::error::error_details_json(&body),
+            details: quorate_view::error::error_details_json(&body),
             message: body.message,
             cause: body.cause,
             problem,

@@ -38,7 +38,8 @@ mod terminal;
 use std::{env, ffi::OsString};
 
 use clap::FromArgMatches as _;
-use quorate_server::{observe::logging, view::escape::needs_escape};
+use quorate_server::observe::logging;
+use quorate_view::escape::needs_escape;
 
 #[doc(hidden)]
 pub use self::bulk::{read_backup_offline, read_import_offline};

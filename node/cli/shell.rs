@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use clap::{Command as Grammar, CommandFactory as _, FromArgMatches as _};
 use nix::libc::SIGINT;
-use quorate_server::view::json_text;
+use quorate_view::{json_text, quoting};
 use serde_json::{json, value::RawValue};
 
 use self::{
@@ -30,7 +30,6 @@ use crate::{
             CommandOutput, OutputFormat, print_failure, print_line, print_to_stderr,
             usage_failure_from_clap,
         },
-        quoting,
         signals::{SignalClaim, SignalListener},
     },
 };

@@ -1,8 +1,8 @@
-//! Input and output that all commands share: arguments, results, tables and quoting.
+//! Input and output that all commands share: arguments, results and tables.
 
 pub(crate) mod input;
 pub(crate) mod output;
-pub(crate) mod quoting;
+pub(crate) mod program;
 pub(crate) mod signals;
 pub(crate) mod table;
 pub(crate) mod watch;

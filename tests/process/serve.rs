@@ -328,7 +328,9 @@ async fn failed_assertion_aborts_process_and_is_logged() {
     const SIGABRT: i32 = 6;
     if let Some(path) = env::var_os(CONFIG_ENV_VAR) {
         let config = quorate_server::read_config(path.as_ref()).unwrap();
-        thread::spawn(move || quorate_server::serve_standalone(&config, false).is_ok());
+        thread::spawn(move || {
+            quorate_server::serve_standalone(&config, quorate_server_redis::start, false).is_ok()
+        });
         let lines = std::io::stdin().lines().count();
         // By default, tokio would catch the panic, and the process would keep running.
         let task = tokio::spawn(async move { assert!(lines > 0, "an invariant") });

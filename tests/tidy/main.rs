@@ -47,7 +47,7 @@ const SANS_IO_CRATES: [&str; 8] = [
 ];
 
 /// The crates whose files must have no circular imports.
-const ACYCLIC_CRATES: [&str; 13] = [
+const ACYCLIC_CRATES: [&str; 16] = [
     "client/wire/src",
     "node/server/src",
     "benches/src",
@@ -60,6 +60,9 @@ const ACYCLIC_CRATES: [&str; 13] = [
     "node/core/src",
     "node/redis/src",
     "node/store/src",
+    "node/view/src",
+    "node/server-redis/src",
+    "node/bulk/src",
     "node/cli",
 ];
 
@@ -87,7 +90,7 @@ const LAYERS: &[(&str, &[&str], &str)] = &[
     (
         "node/server/src",
         &[],
-        "view config os simulated_network memory access observe net disk host quic http redis boot",
+        "config os simulated_network memory access observe net disk host quic http front_end boot",
     ),
     (
         "node/cli",
@@ -147,7 +150,7 @@ fn client_errors_mention_cli_flags_only_in_full_commands() {
         "node/core/src/",
         "node/redis/src/",
         "node/server/src/http",
-        "node/server/src/redis",
+        "node/server-redis/src",
     ];
     let mut problems = Vec::new();
     for SourceFile { path, text } in sources() {
@@ -191,7 +194,8 @@ fn only_output_module_and_log_write_to_standard_streams() {
     let writers = ["node/cli/terminal/output.rs", "node/server/src/observe/logging.rs"];
     let mut problems = Vec::new();
     for SourceFile { path, text } in sources() {
-        let is_program = path.starts_with("node/cli/") || path.starts_with("node/server/src/");
+        let parts = ["node/cli/", "node/server", "node/view/", "node/bulk/"];
+        let is_program = parts.iter().any(|part| path.starts_with(part));
         let text = text.replace("().is_terminal()", "");
         let mut calls = ["stdout()", "stderr()", "print!(", "println!("].into_iter();
         if is_program

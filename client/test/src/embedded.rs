@@ -150,7 +150,9 @@ impl EmbeddedNode {
         let stop = StopHandle::default();
         let stopped = stop.clone();
         let builder = thread::Builder::new().name(config.name.clone()).stack_size(STACK_BYTES);
-        let thread = builder.spawn(move || serve_embedded(&config, sockets, &stopped))?;
+        let thread = builder.spawn(move || {
+            serve_embedded(&config, quorate_server_redis::start, sockets, &stopped)
+        })?;
         Ok(Self { stop, thread: Some(thread) })
     }
 

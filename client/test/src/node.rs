@@ -10,11 +10,7 @@ use std::{
 use quorate_client::transport;
 use quorate_server::{ServeError, Sockets, config::NodeConfig};
 use quorate_store::OpenError;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-    time::{sleep, timeout},
-};
+use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::embedded::{Addresses, EmbeddedNode};
 
@@ -103,16 +99,10 @@ impl Node {
 
     /// Asks the node's readiness check, as a load balancer does.
     pub(crate) async fn is_ready(&self) -> bool {
-        let ask = async {
-            let mut stream = TcpStream::connect(self.ports.addresses.http).await?;
-            let request =
-                "GET /health/ready HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
-            stream.write_all(request.as_bytes()).await?;
-            let mut response = String::new();
-            stream.read_to_string(&mut response).await?;
-            io::Result::Ok(response.starts_with("HTTP/1.1 200"))
-        };
-        matches!(timeout(HEALTH_CHECK_TIMEOUT, ask).await, Ok(Ok(true)))
+        let request = ureq::get(format!("http://{}/health/ready", self.ports.addresses.http));
+        let request =
+            request.config().proxy(None).timeout_global(Some(HEALTH_CHECK_TIMEOUT)).build();
+        spawn_blocking(|| request.call().is_ok()).await.unwrap_or(false)
     }
 
     fn take_if_exited(&self) -> Option<EmbeddedNode> {

@@ -9,7 +9,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_client::{Client, raw};
-use quorate_server::view::data::{BucketKeyView, ValueView};
+use quorate_view::{
+    data::{BucketKeyView, ValueView},
+    quoting::format_key,
+};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -19,10 +22,7 @@ use super::{
 };
 use crate::{
     failure::Failure,
-    terminal::{
-        output::{CommandOutput, print_to_stderr},
-        quoting::format_key,
-    },
+    terminal::output::{CommandOutput, print_to_stderr},
 };
 
 /// Print every key of a bucket with its values. Exits with 1 if so many nodes are unreachable that

@@ -12,10 +12,8 @@ use quorate_client::{
     tls::{Identity, Role},
 };
 use quorate_ring::ClusterVersion;
-use quorate_server::{
-    access::{bearer_token, user::certificate_id},
-    view::text_formats::rfc3339,
-};
+use quorate_server::access::{bearer_token, user::certificate_id};
+use quorate_view::text_formats::rfc3339;
 use quorate_wire::{
     AccessChange, AccessReply, AccessRules, CredentialId, ErrorCode, Grant, Subject,
 };

@@ -5,8 +5,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use quorate_client::{Client, raw};
 use quorate_ring::Target;
-use quorate_server::view::{
-    self,
+use quorate_view::{
     bucket_size::{SizeView, measure_bucket},
     cluster::{BucketView, BucketsView},
     text_formats::{format_duration, format_size, parse_duration, parse_size, parse_ttl},
@@ -296,7 +295,7 @@ async fn update_settings(
         }
         failure
     })?;
-    let mut json = view::to_json_value(BucketView::new(&info));
+    let mut json = quorate_view::to_json_value(BucketView::new(&info));
     outcome.add_to_json(&mut json);
     out.print(json, || [vec![bucket_summary_line(&info)], outcome.lines()].concat())
 }
@@ -318,7 +317,7 @@ async fn list_buckets(
     };
     let sizes = stream::iter(0..buckets.len()).map(&measure);
     let sizes: Vec<Option<SizeView>> = sizes.buffered(CONCURRENT_MEASUREMENTS).collect().await;
-    let mut json = view::to_json_value(BucketsView { buckets });
+    let mut json = quorate_view::to_json_value(BucketsView { buckets });
     for (at, size) in sizes.iter().enumerate() {
         json["buckets"][at]["size"] = json!(size);
     }

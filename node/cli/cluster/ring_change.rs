@@ -9,7 +9,7 @@ use std::{
 
 use quorate_client::{Client, raw};
 use quorate_ring::{Phase, Shard, ShardCount, SiteCounts};
-use quorate_server::view::{
+use quorate_view::{
     health::{is_ring_change_complete, ring_change_stall_reasons, ring_change_wait_reason},
     ring::{PlanView, TransfersView, ppm_to_fraction},
     text_formats::{format_progress, format_size},

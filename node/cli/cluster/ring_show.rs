@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ffi::OsString, os::unix::ffi::OsStrExt as _};
 
 use quorate_client::{Client, raw};
 use quorate_ring::{Member, MemberId, Partition, Ring, ShardCount, Token};
-use quorate_server::view::ring::{PartitionView, RingView};
+use quorate_view::ring::{PartitionView, RingView};
 use quorate_wire::BucketInfo;
 
 use crate::{

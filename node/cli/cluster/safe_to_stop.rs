@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use quorate_client::{Client, raw};
 use quorate_ring::{MemberId, Partition, Phase, Ring};
-use quorate_server::view::{
+use quorate_view::{
     availability::{PartitionsWithoutQuorum, UsableNodes, is_down_or_unresponsive},
     clocks::{clocks_prevent_confirmation, describe_clock_offset},
     cluster::SiteView,

@@ -16,7 +16,7 @@ use crate::{
     help_examples::examples,
     terminal::{
         output::CommandOutput,
-        quoting::program_path,
+        program::program_path,
         table::{Column::Left, format_table},
         watch::WaitReasonPrinter,
     },

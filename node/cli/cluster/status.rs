@@ -4,8 +4,7 @@ mod summary;
 
 use quorate_client::{Client, raw};
 use quorate_ring::Phase;
-use quorate_server::view::{
-    self,
+use quorate_view::{
     cluster::{SiteView, StatusView},
     cluster_health::ClusterHealth,
     health::{ring_change_stall_reasons, ring_change_wait_reason},
@@ -83,7 +82,7 @@ impl StatusArgs {
                 lines.push(format!("ring change: {}", ring_change_wait_reason(&change)));
             }
             Ok(RenderedOutput {
-                json: view::to_json_value(StatusView::new(&report, &health, self.shards)),
+                json: quorate_view::to_json_value(StatusView::new(&report, &health, self.shards)),
                 lines,
             })
         };

@@ -1,17 +1,17 @@
 //! `quorate explain`: shows where a key lives, and what each replica holds.
 
 use quorate_client::Client;
-use quorate_server::view::{data::ExplainView, text_formats::format_value};
+use quorate_view::{
+    data::ExplainView,
+    quoting::{format_field_conflicts, format_key_and_sort},
+    text_formats::format_value,
+};
 use quorate_wire::{AgreementReport, Explanation, Name, RoundReport};
 
 use super::key_args::{KeyArgs, Target};
 use crate::{
     failure::Failure,
-    terminal::{
-        input::ArgumentEncoding,
-        output::CommandOutput,
-        quoting::{format_field_conflicts, format_key_and_sort},
-    },
+    terminal::{input::ArgumentEncoding, output::CommandOutput},
 };
 
 /// Show where a key lives and what each replica holds.

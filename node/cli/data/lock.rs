@@ -6,7 +6,7 @@ pub(crate) mod watchdog;
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
 
 use quorate_client::{Client, LockGuard, raw};
-use quorate_server::view::text_formats::parse_duration;
+use quorate_view::text_formats::parse_duration;
 use quorate_wire::ErrorCode;
 use tokio::{
     signal::unix::{SignalKind, signal},

@@ -6,7 +6,11 @@ use std::{
 };
 
 use quorate_client::{Client, Cursor, Query, raw};
-use quorate_server::view::{data::ItemView, text_formats::format_value};
+use quorate_view::{
+    data::ItemView,
+    quoting::{format_field_conflicts, format_key, format_key_and_sort},
+    text_formats::format_value,
+};
 use quorate_wire::{Name, QueryItem, QuerySource};
 use serde::Serialize;
 use serde_json::json;
@@ -16,7 +20,6 @@ use crate::{
     terminal::{
         input::{ArgumentEncoding, non_option_value_parser},
         output::{CommandOutput, OutputFormat, print_to_stderr},
-        quoting::{format_field_conflicts, format_key, format_key_and_sort},
     },
 };
 

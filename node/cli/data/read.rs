@@ -2,9 +2,11 @@
 
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
 
+use quorate_bulk::record::check_bucket_not_dropped;
 use quorate_client::{Client, Context, Sites, raw};
-use quorate_server::view::{
+use quorate_view::{
     data::{NameView, ReadView},
+    quoting::format_key_and_sort,
     text_formats::parse_duration,
 };
 use quorate_wire::{ErrorCode, GetReply, Name};
@@ -15,12 +17,10 @@ use super::{
     text_output::{context_line, format_get_reply},
 };
 use crate::{
-    bulk::record::check_bucket_not_dropped,
     failure::Failure,
     terminal::{
         input::ArgumentEncoding,
         output::{CommandOutput, OutputFormat, print_to_stderr},
-        quoting::format_key_and_sort,
     },
 };
 

@@ -14,14 +14,17 @@ use std::{
 };
 
 use quorate_client::{Client, Context};
-use quorate_server::view::text_formats::hex;
+use quorate_view::{
+    quoting::{format_key_and_sort, quote_shell_argument},
+    text_formats::hex,
+};
 use quorate_wire::{ErrorCode, Name};
 
 use super::key_args::Target;
 use crate::{
     failure::Failure,
     files::{replace_file, state_dir},
-    terminal::quoting::{format_key_and_sort, program_path, quote_shell_argument},
+    terminal::program::program_path,
 };
 
 /// When the file of remembered causal contexts reaches this many bytes, it is rewritten and cut to half.

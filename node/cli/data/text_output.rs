@@ -2,11 +2,14 @@
 
 use bytes::Bytes;
 use quorate_client::Context;
-use quorate_server::view::text_formats::{format_value, hex, rfc3339};
+use quorate_view::{
+    quoting::{format_field_conflicts, quote_shell_argument},
+    text_formats::{format_value, hex, rfc3339},
+};
 use quorate_wire::{GetReply, Version, WriteReply, by_node::node_names};
 
 use super::key_args::Target;
-use crate::terminal::quoting::{format_field_conflicts, program_path, quote_shell_argument};
+use crate::terminal::program::program_path;
 
 /// Returns the two commands that read the siblings of a key and replace them with one value.
 fn sibling_resolution_commands(target: &Target<'_>) -> [String; 2] {

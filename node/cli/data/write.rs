@@ -3,7 +3,7 @@
 use std::{ffi::OsString, time::Duration};
 
 use quorate_client::{Client, Put, Sites};
-use quorate_server::view::{data::WriteView, text_formats::parse_ttl};
+use quorate_view::{data::WriteView, text_formats::parse_ttl};
 use quorate_wire::{ContentType, Name};
 
 use super::{

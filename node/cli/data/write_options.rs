@@ -1,7 +1,7 @@
 //! The options that all write commands share, and the code that sends a write and prints its result.
 
 use quorate_client::{Client, Context, Error, OpId, Retry, Sites, Write, raw};
-use quorate_server::view::data::WriteView;
+use quorate_view::{data::WriteView, quoting::format_key_and_sort};
 use quorate_wire::{ErrorCode, Mode, OpIdParts, Version, WriteReply};
 use serde_json::json;
 
@@ -12,10 +12,7 @@ use super::{
         context_line, format_sibling_values, format_write_reply, merged_document_of_reply,
     },
 };
-use crate::{
-    failure::Failure,
-    terminal::{output::CommandOutput, quoting::format_key_and_sort},
-};
+use crate::{failure::Failure, terminal::output::CommandOutput};
 
 /// The options of all writes.
 #[derive(Debug, clap::Args)]

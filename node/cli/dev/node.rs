@@ -16,7 +16,8 @@ use nix::{
     unistd::Pid,
 };
 use quorate_ring::{DEFAULT_SITE_NAME, ShardCount};
-use quorate_server::{config::EngineSetting, view::text_formats::parse_duration};
+use quorate_server::config::EngineSetting;
+use quorate_view::text_formats::parse_duration;
 use quorate_wire::{ConditionKind, ErrorCode};
 
 use crate::failure::Failure;

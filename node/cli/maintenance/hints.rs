@@ -1,7 +1,7 @@
 //! `quorate hints`: shows the hints that nodes keep for each other.
 
 use quorate_client::Client;
-use quorate_server::view::text_formats::{format_duration, format_size};
+use quorate_view::text_formats::{format_duration, format_size};
 use quorate_wire::{HintStatus, HintsReport};
 use serde_json::{Value, json};
 

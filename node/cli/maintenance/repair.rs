@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use quorate_client::Client;
-use quorate_server::view::{self, cluster::SyncView};
+use quorate_view::cluster::SyncView;
 use quorate_wire::{ConvergenceTracker, ErrorCode, PairStatus, RepairReport};
 
 use crate::{
@@ -106,7 +106,7 @@ fn mark_stale_comparisons_pending(reply: &mut RepairReport, age: Duration) -> bo
 fn timeout_failure(what: &str, reasons: &[String], reply: &RepairReport) -> Failure {
     let message = format!("{what}: {}", reasons.join("; "));
     let mut failure = Failure::new(ErrorCode::UnknownOutcome, message);
-    failure.details = view::to_json_value(SyncView::new(reply));
+    failure.details = quorate_view::to_json_value(SyncView::new(reply));
     failure
 }
 

@@ -13,9 +13,9 @@ use std::{collections::BTreeMap, ffi::OsString, path::Path};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use quorate_client::{Client, raw};
-use quorate_server::view::{
-    self,
+use quorate_view::{
     data::{BucketKeyView, ConflictsView, VersionView},
+    quoting::{format_field_conflicts, format_key_and_sort},
     text_formats::{format_size, format_value, rfc3339},
 };
 use quorate_wire::{
@@ -31,11 +31,7 @@ use self::{
 };
 use crate::{
     failure::Failure,
-    terminal::{
-        input::ArgumentEncoding,
-        output::CommandOutput,
-        quoting::{format_field_conflicts, format_key_and_sort},
-    },
+    terminal::{input::ArgumentEncoding, output::CommandOutput},
 };
 
 /// The maximum number of failures that are listed individually.
@@ -535,8 +531,10 @@ fn quarantined_record_json(
     row: &QuarantineRow,
     states: &[QuarantinedVersionStatus],
 ) -> Box<RawValue> {
-    let mut json =
-        view::to_json_value(BucketKeyView::new(bucket_name(row), &record_key_and_sort(row)));
+    let mut json = quorate_view::to_json_value(BucketKeyView::new(
+        bucket_name(row),
+        &record_key_and_sort(row),
+    ));
     json["since"] = json!(rfc3339(row.since_ms));
     json["why"] = json!(quarantine_reason(row));
     json["bytes"] = json!(row.bytes);
@@ -545,12 +543,12 @@ fn quarantined_record_json(
         json["hint_for"] = json!(owner);
     }
     let versions = row.versions.iter().zip(states).map(|(version, state)| {
-        let mut json = view::to_json_value(VersionView::new(version));
+        let mut json = quorate_view::to_json_value(VersionView::new(version));
         json["state"] = json!(state.as_str());
         json
     });
     json["versions"] = versions.collect();
-    view::json_text(QuarantinedRecordJsonView {
+    quorate_view::json_text(QuarantinedRecordJsonView {
         row: json,
         conflicts: ConflictsView::from_siblings(&row.versions),
     })
@@ -588,8 +586,10 @@ fn quarantined_record_lines(
 
 impl RestoreAndDiscardCounts {
     fn add_failure(&mut self, row: &QuarantineRow, error: &ErrorBody) {
-        let mut json =
-            view::to_json_value(BucketKeyView::new(bucket_name(row), &record_key_and_sort(row)));
+        let mut json = quorate_view::to_json_value(BucketKeyView::new(
+            bucket_name(row),
+            &record_key_and_sort(row),
+        ));
         json["code"] = json!(error.code.as_str());
         json["message"] = json!(error.message);
         if error.code == ErrorCode::UnknownBucket && bucket_name(row).contains('@') {

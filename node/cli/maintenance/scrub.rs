@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_client::Client;
-use quorate_server::view::text_formats::format_size;
+use quorate_view::text_formats::format_size;
 use quorate_wire::{ConditionKind, ErrorCode, NodeStatus, ScrubStatus};
 use serde_json::{Value, json};
 

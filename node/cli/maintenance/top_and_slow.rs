@@ -7,8 +7,8 @@ use std::{
 };
 
 use quorate_client::Client;
-use quorate_server::view::{
-    self,
+use quorate_view::{
+    quoting::format_key,
     text_formats::{format_duration, format_size, format_value},
     top_and_slow::{DEFAULT_SLOW_LIMIT, SlowView, TopView, per_minute_to_per_second},
 };
@@ -18,7 +18,6 @@ use crate::{
     failure::Failure,
     terminal::{
         output::CommandOutput,
-        quoting::format_key,
         table::{
             Column::{Left, LeftIfUsed, Right},
             abridged_name_list, format_table,
@@ -53,7 +52,7 @@ impl TopArgs {
         let fetch = async || {
             let report = client.admin().top().await?;
             Ok(RenderedOutput {
-                json: view::to_json_value(TopView::new(&report)),
+                json: quorate_view::to_json_value(TopView::new(&report)),
                 lines: format_top_report(&report),
             })
         };

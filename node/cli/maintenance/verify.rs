@@ -6,9 +6,9 @@ use std::{
 };
 
 use quorate_client::{Client, raw};
-use quorate_server::view::{
-    self,
+use quorate_view::{
     data::BucketKeyView,
+    quoting::format_key_and_sort,
     text_formats::{format_duration, format_size},
 };
 use quorate_wire::{
@@ -18,10 +18,7 @@ use serde_json::{Value, json};
 
 use crate::{
     failure::Failure,
-    terminal::{
-        output::{CommandOutput, OutputFormat, print_to_stderr},
-        quoting::format_key_and_sort,
-    },
+    terminal::output::{CommandOutput, OutputFormat, print_to_stderr},
 };
 
 /// How often `verify` reports its progress.
@@ -103,8 +100,10 @@ fn differing_key(difference: &ReplicaDifference) -> Name {
 }
 
 fn difference_json(difference: &ReplicaDifference) -> Value {
-    let mut json =
-        view::to_json_value(BucketKeyView::new(&difference.bucket, &differing_key(difference)));
+    let mut json = quorate_view::to_json_value(BucketKeyView::new(
+        &difference.bucket,
+        &differing_key(difference),
+    ));
     json["node"] = json!(difference.node);
     json["what"] = json!(difference.defect);
     json

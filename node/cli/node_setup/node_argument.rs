@@ -7,11 +7,12 @@ use std::{
 
 use quorate_ring::{DEFAULT_SITE_NAME, ShardCount};
 use quorate_server::config::{MemberConfig, NodeConfig};
+use quorate_view::quoting::quote_shell_argument;
 use rustls::pki_types::ServerName;
 use serde_json::{Value, json};
 
 use super::{pki, toml_snippets};
-use crate::{failure::Failure, terminal::quoting::quote_shell_argument};
+use crate::failure::Failure;
 
 const DEFAULT_PORT: u16 = 7400;
 /// By default, a node's HTTP port is this much higher than its QUIC port.

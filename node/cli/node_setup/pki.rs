@@ -16,12 +16,10 @@ use std::{
 
 use quorate_client::tls::{Identity, Role, has_private_permissions};
 use quorate_runtime::message;
-use quorate_server::{
-    access::bearer_token::{Claims, IssuedToken, SigningKey},
-    view::{
-        health::key_replacement_advice,
-        text_formats::{hex, rfc3339},
-    },
+use quorate_server::access::bearer_token::{Claims, IssuedToken, SigningKey};
+use quorate_view::{
+    health::key_replacement_advice,
+    text_formats::{hex, rfc3339},
 };
 use quorate_wire::ErrorCode;
 use rcgen::{

@@ -18,10 +18,8 @@ use std::{
     time::Duration,
 };
 
-use quorate_server::{
-    access::bearer_token::SigningKey,
-    view::text_formats::{hex, parse_duration},
-};
+use quorate_server::access::bearer_token::SigningKey;
+use quorate_view::text_formats::{hex, parse_duration};
 
 use super::pki::{self, CertificateAuthority, TrustedCaCertificate};
 use crate::{

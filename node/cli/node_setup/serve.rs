@@ -100,7 +100,8 @@ impl ServeArgs {
             config.cluster.name = name;
         }
         let graceful_stop = SignalClaim::new(&STOP_SIGNALS);
-        let served = quorate_server::serve_standalone(&config, verbose);
+        let served =
+            quorate_server::serve_standalone(&config, quorate_server_redis::start, verbose);
         drop(graceful_stop);
         match served {
             Ok(quorate_server::ExitReason::Graceful | quorate_server::ExitReason::Forced) => Ok(0),

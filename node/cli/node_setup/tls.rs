@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use quorate_server::view::text_formats::{parse_duration, parse_ttl, rfc3339};
+use quorate_view::text_formats::{parse_duration, parse_ttl, rfc3339};
 use serde_json::json;
 
 use super::{

@@ -9,7 +9,7 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::builder::{OsStringValueParser, TypedValueParser};
-use quorate_server::view::text_formats::unhex;
+use quorate_view::text_formats::unhex;
 
 use crate::failure::Failure;
 

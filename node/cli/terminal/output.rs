@@ -14,8 +14,7 @@ use std::{
     sync::LazyLock,
 };
 
-use quorate_server::view::{
-    self,
+use quorate_view::{
     data::ValueView,
     escape::{escape_bytes, escape_text},
 };
@@ -69,7 +68,10 @@ impl CommandOutput {
 
     /// Captures the result as JSON for [`into_captured`](Self::into_captured), instead of printing it.
     pub(crate) fn capturing() -> Self {
-        Self { format: OutputFormat::Json, sink: OutputSink::Captured(view::json_text(json!({}))) }
+        Self {
+            format: OutputFormat::Json,
+            sink: OutputSink::Captured(quorate_view::json_text(json!({}))),
+        }
     }
 
     pub(crate) const fn format(&self) -> OutputFormat {
@@ -86,8 +88,10 @@ impl CommandOutput {
     pub(crate) fn into_captured(self) -> Box<RawValue> {
         match self.sink {
             OutputSink::Captured(value) => value,
-            OutputSink::CapturedItems(items) => view::json_text(BTreeMap::from([("items", items)])),
-            OutputSink::Stdout(_) => view::json_text(json!({})),
+            OutputSink::CapturedItems(items) => {
+                quorate_view::json_text(BTreeMap::from([("items", items)]))
+            }
+            OutputSink::Stdout(_) => quorate_view::json_text(json!({})),
         }
     }
 
@@ -99,10 +103,10 @@ impl CommandOutput {
     ) -> Result<(), Failure> {
         match (&mut self.sink, self.format) {
             (OutputSink::Captured(_) | OutputSink::CapturedItems(_), _) => {
-                self.sink = OutputSink::Captured(view::json_text(view));
+                self.sink = OutputSink::Captured(quorate_view::json_text(view));
             }
             (OutputSink::Stdout(out), OutputFormat::Json) => {
-                writeln!(out, "{}", view::json_text(view))?;
+                writeln!(out, "{}", quorate_view::json_text(view))?;
             }
             (OutputSink::Stdout(out), OutputFormat::Table) => {
                 for text in lines() {
@@ -127,10 +131,10 @@ impl CommandOutput {
         text: impl FnOnce() -> String,
     ) -> Result<(), Failure> {
         match (&mut self.sink, self.format) {
-            (OutputSink::CapturedItems(items), _) => items.push(view::json_text(view())),
+            (OutputSink::CapturedItems(items), _) => items.push(quorate_view::json_text(view())),
             (OutputSink::Captured(_), _) => {}
             (OutputSink::Stdout(out), OutputFormat::Json) => {
-                writeln!(out, "{}", view::json_text(view()))?;
+                writeln!(out, "{}", quorate_view::json_text(view()))?;
             }
             (OutputSink::Stdout(out), OutputFormat::Table) => {
                 writeln!(out, "{}", escape_text(text(), usize::MAX))?;
@@ -157,7 +161,7 @@ impl CommandOutput {
     pub(crate) fn write_bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         match &mut self.sink {
             OutputSink::Captured(_) | OutputSink::CapturedItems(_) => {
-                self.sink = OutputSink::Captured(view::json_text(ValueView::new(bytes)));
+                self.sink = OutputSink::Captured(quorate_view::json_text(ValueView::new(bytes)));
             }
             OutputSink::Stdout(out) => out.write_all(bytes)?,
         }

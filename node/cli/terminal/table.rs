@@ -3,7 +3,7 @@
 use std::borrow::Borrow;
 
 use comfy_table::{CellAlignment, ColumnConstraint, Table, presets::NOTHING};
-use quorate_server::view::escape::escape_line;
+use quorate_view::escape::escape_line;
 
 /// The heading of a column, and its alignment.
 #[derive(Clone, Copy, Debug)]

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_server::view::text_formats::format_progress;
+use quorate_view::text_formats::format_progress;
 use quorate_wire::{ErrorCode, JobProgress};
 use serde_json::Value;
 

@@ -8,7 +8,7 @@ mod connection_registry;
 pub(crate) mod plaintext_policy;
 pub mod user;
 
-pub(crate) use self::{
+pub use self::{
     connection_admission::PortFull,
     connection_limits::{ConnectionLimits, PortKind},
     connection_registry::{BusyConnectionGuard, ConnectionHandle, ConnectionRegistry},

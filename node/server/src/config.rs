@@ -38,7 +38,7 @@ pub use self::{
 };
 
 /// The number of databases that Redis clients can select.
-pub(crate) const REDIS_DATABASES: u32 = 16;
+pub const REDIS_DATABASES: u32 = 16;
 
 /// The highest allowed value of the setting `threads`.
 const THREADS_MAX: usize = 256;
@@ -525,7 +525,7 @@ impl NodeConfig {
             }
         }
         for origin in &self.http_origins {
-            if let Err(problem) = crate::view::text_formats::parse_cors_origin(origin) {
+            if let Err(problem) = quorate_view::text_formats::parse_cors_origin(origin) {
                 problems.push(format!("http_origins: {problem}"));
             }
         }

@@ -103,19 +103,19 @@ const COMMIT_RESULTS_PER_CALL_MAX: usize = 16;
 const READ_RESULT_BATCHES_PER_CALL_MAX: usize = 64;
 
 /// The node's state machine, with the store, peer links and clock that carry out its outputs.
-pub(super) struct Host {
+pub struct Host {
     inner: Mutex<HostState>,
     inbox: request_inbox::Inbox,
     next_request_id: AtomicU64,
     /// Notified when a node that was able to serve clients may have become unable to.
-    pub(super) service_changed: Arc<Notify>,
+    pub service_changed: Arc<Notify>,
     local_shards: local_shards::LocalShards,
     /// A copy of the node's access table that can be read without the lock.
     access: ArcSwap<AccessTable>,
     /// A copy of the configuration epoch that can be read without the lock.
     epoch: AtomicU64,
     /// Notifies tasks that wait outside the state machine when `access` changes.
-    pub(super) access_changed: watch::Sender<()>,
+    pub access_changed: watch::Sender<()>,
     pub(super) tokens: ArcSwap<TokenVerifier>,
     /// The setting `revoked_tokens`.
     pub(super) revoked_tokens: ArcSwap<BTreeSet<CredentialId>>,
@@ -125,15 +125,20 @@ pub(super) struct Host {
     commands_ready: Notify,
     computation_queued: Notify,
     readers: StoreReaderPools,
-    pub(super) clock: Clock,
-    pub(super) metrics: Metrics,
-    pub(super) buffers: BufferPools,
+    /// The clock of the process.
+    pub clock: Clock,
+    /// This shard's metrics.
+    pub metrics: Metrics,
+    /// This shard's memory for connections.
+    pub buffers: BufferPools,
     pub(super) recent_events: Arc<RecentEvents>,
     /// `None` unless an OpenTelemetry collector is configured.
     pub(super) tracer: Option<Tracer>,
     pub(super) clients: ConnectedClients,
-    pub(super) connections: Arc<ConnectionRegistry>,
-    pub(super) cluster: u128,
+    /// The connections that this shard serves.
+    pub connections: Arc<ConnectionRegistry>,
+    /// The id of the cluster.
+    pub cluster: u128,
     /// The name of this member, such as `db1` or `db1/3`.
     pub(super) name: String,
     pub(super) site: String,
@@ -195,16 +200,21 @@ pub(super) struct HostDependencies {
     pub(super) store: StoreHandle,
     pub(super) readers: StoreReaderPools,
     pub(super) dialler: PeerLinkFactory,
-    pub(super) clock: Clock,
-    pub(super) metrics: Metrics,
-    pub(super) buffers: BufferPools,
-    pub(super) connections: Arc<ConnectionRegistry>,
-    pub(super) cluster: u128,
+    /// The clock of the process.
+    pub clock: Clock,
+    /// This shard's metrics.
+    pub metrics: Metrics,
+    /// This shard's memory for connections.
+    pub buffers: BufferPools,
+    /// The connections that this shard serves.
+    pub connections: Arc<ConnectionRegistry>,
+    /// The id of the cluster.
+    pub cluster: u128,
     pub(super) name: String,
     pub(super) site: String,
     pub(super) disk: DiskMonitor,
     pub(super) failed: CancellationToken,
-    pub(super) service_changed: Arc<Notify>,
+    pub service_changed: Arc<Notify>,
     pub(super) recent_events: Arc<RecentEvents>,
 }
 
@@ -427,7 +437,7 @@ impl Host {
     }
 
     /// Like [`submit_request`](Self::submit_request), but a read first reserves memory for its response.
-    pub(super) async fn reserve_memory_and_submit(
+    pub async fn reserve_memory_and_submit(
         self: &Arc<Self>,
         request: Request,
         from: &Principal,
@@ -734,7 +744,7 @@ impl Host {
     }
 
     /// The cluster's time in Unix milliseconds. `None` until a majority of the members has confirmed it.
-    pub(super) fn cluster_time_ms(&self) -> Option<u64> {
+    pub fn cluster_time_ms(&self) -> Option<u64> {
         let inner = self.lock_state();
         inner.node.state_view().cluster_time_ms(self.clock.now())
     }
@@ -754,11 +764,12 @@ impl Host {
     }
 
     /// The epoch of the ring that this node has adopted.
-    pub(super) fn ring_epoch(&self) -> u64 {
+    pub fn ring_epoch(&self) -> u64 {
         self.epoch.load(Ordering::Acquire)
     }
 
-    pub(super) fn is_draining(&self) -> bool {
+    /// Whether the node is being drained or stopped.
+    pub fn is_draining(&self) -> bool {
         self.lock_state().node.state_view().is_draining()
     }
 

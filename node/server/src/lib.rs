@@ -9,7 +9,6 @@
 //!
 //! | folder | role |
 //! |---|---|
-//! | `view` | JSON and text formats, shared with the command line |
 //! | `config` | `node.toml`, and the files that it names |
 //! | `os` | the clock, random bytes, the process |
 //! | `simulated_network` | injected network faults |
@@ -21,7 +20,7 @@
 //! | `host` | owns the node, and carries out its outputs |
 //! | `quic` | the front end for peers and native clients |
 //! | `http` | the HTTP front end |
-//! | `redis` | the Redis front end |
+//! | `front_end` | what the Redis front end, a crate of its own, may use |
 //! | `boot` | starts and stops all of these |
 #![expect(
     clippy::disallowed_methods,
@@ -33,6 +32,7 @@ pub mod access;
 mod boot;
 pub mod config;
 mod disk;
+pub mod front_end;
 mod host;
 mod http;
 mod memory;
@@ -40,9 +40,7 @@ mod net;
 pub mod observe;
 mod os;
 mod quic;
-mod redis;
 pub mod simulated_network;
-pub mod view;
 
 #[cfg(debug_assertions)]
 #[doc(hidden)]

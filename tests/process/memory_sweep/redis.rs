@@ -165,7 +165,7 @@ fn valid_call<'a>(command: &'a CommandSpec, key: &'a str) -> Vec<&'a str> {
 /// Returns every lower-case word that the source of the Redis front end compares with an argument.
 fn words_in_source() -> BTreeSet<String> {
     let mut words = BTreeSet::new();
-    for file in fs::read_dir(workspace().join("node/server/src/redis")).unwrap() {
+    for file in fs::read_dir(workspace().join("node/server-redis/src")).unwrap() {
         let source = fs::read_to_string(file.unwrap().path()).unwrap_or_default();
         for opening in ["b\"", "], \"", "subcommand, \""] {
             let literals = source.split(opening).skip(1).filter_map(|rest| rest.split('"').next());

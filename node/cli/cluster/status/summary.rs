@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_server::view::text_formats::format_size;
+use quorate_view::text_formats::format_size;
 use quorate_wire::{NodeState, by_node::NodeReport};
 
 use crate::terminal::table::{

@@ -6,12 +6,11 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
+use quorate_bulk::record::{BulkRecord, build_restore_request, parse_counter};
 use quorate_client::{Client, Context, OpId, raw};
 use quorate_model::{json::ConflictTree, limits::RestoreLimits};
 use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Mode, Name, QuarantineRow, Version};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
-
-use crate::bulk::record::{BulkRecord, build_restore_request, parse_counter};
 
 /// The operation ids of all restores of one version share this many leading bytes.
 const OP_ID_PREFIX_BYTES: usize = 8;

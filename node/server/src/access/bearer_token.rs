@@ -31,13 +31,13 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use data_encoding::HEXLOWER_PERMISSIVE;
 use lru::LruCache;
 use quorate_runtime::message::{Principal, Role};
+use quorate_view::text_formats::hex;
 use quorate_wire::CredentialId;
 
 use super::user::{AuthMethod, User};
 use crate::{
     config::{error::ServeError, files::parse_private_file},
     os::random::random,
-    view::text_formats::hex,
 };
 
 /// The prefix of every token, so that people and secret scanners recognise it.

@@ -46,7 +46,7 @@ const LOW_MEMORY_CONNECTIONS_MAX: usize = 1_024;
 /// A port has no slot for another connection of this user.
 #[derive(Debug, thiserror::Error)]
 #[error("this node cannot accept more connections from this user: close some, or use another node")]
-pub(crate) struct PortFull;
+pub struct PortFull;
 
 /// Identifies a connection for as long as the process runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -11,7 +11,7 @@ const EXTRA_UNAUTHENTICATED_MAX: usize = 512;
 
 /// A kind of port on which a node accepts connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PortKind {
+pub enum PortKind {
     Http,
     Redis,
     /// Native clients and peers. They share one UDP socket, so they need no file descriptors.
@@ -33,7 +33,7 @@ impl PortKind {
 
 /// How many connections a node serves.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ConnectionLimits {
+pub struct ConnectionLimits {
     budget: MemoryBudget,
     /// The maximum number of tables that the store keeps open.
     pub(crate) store_files: usize,
@@ -53,7 +53,7 @@ impl ConnectionLimits {
     }
 
     /// The connection limit of a port. HTTP and Redis each leave an eighth of the sockets to the other.
-    pub(crate) fn max_for_port(self, port: PortKind) -> usize {
+    pub fn max_for_port(self, port: PortKind) -> usize {
         let sockets = self.sockets - self.sockets / 8;
         match port {
             PortKind::Http => self.budget.http_connections_max().min(sockets),

@@ -47,8 +47,8 @@ const HANDSHAKES_PER_YIELD_MAX: usize = 4;
 
 /// All open connections.
 #[derive(Debug)]
-pub(crate) struct ConnectionRegistry {
-    pub(crate) limits: ConnectionLimits,
+pub struct ConnectionRegistry {
+    pub limits: ConnectionLimits,
     table: Mutex<ConnectionTable>,
     /// Wakes the acceptors when a connection has ended.
     connection_ended: Notify,
@@ -76,19 +76,19 @@ struct ConnectionEntry {
 
 /// One connection in the registry. Dropping it removes the connection.
 #[derive(Debug)]
-pub(crate) struct ConnectionHandle {
+pub struct ConnectionHandle {
     registry: Arc<ConnectionRegistry>,
     id: ConnectionId,
     unauthenticated_requests: AtomicU64,
     /// Cancelled when the socket must be dropped immediately. That also cancels `closing`.
-    pub(crate) aborted: CancellationToken,
+    pub aborted: CancellationToken,
     /// Cancelled when the connection should close gracefully.
-    pub(crate) closing: CancellationToken,
+    pub closing: CancellationToken,
 }
 
 /// Marks a connection on which a request or a response is in progress.
 #[derive(Debug)]
-pub(crate) struct BusyConnectionGuard(Arc<ConnectionHandle>);
+pub struct BusyConnectionGuard(Arc<ConnectionHandle>);
 
 impl ConnectionRegistry {
     pub(crate) fn new(limits: ConnectionLimits) -> Arc<Self> {
@@ -109,7 +109,7 @@ impl ConnectionRegistry {
     }
 
     /// The number of authenticated connections on a port. Only these count against the port's limit.
-    pub(crate) fn authenticated_count(&self, port: PortKind) -> usize {
+    pub fn authenticated_count(&self, port: PortKind) -> usize {
         self.lock_table().admission.authenticated_count(port)
     }
 
@@ -189,7 +189,7 @@ impl ConnectionRegistry {
     }
 
     /// Registers a new connection. Call `wait_for_free_socket` or `make_room_for_handshake` first.
-    pub(crate) fn register_connection(
+    pub fn register_connection(
         self: &Arc<Self>,
         port: PortKind,
         address: SocketAddr,
@@ -221,10 +221,7 @@ impl ConnectionHandle {
 
     /// Sets or replaces the connection's user, and returns the [`Self::access_ended`] token. Fails if the
     /// port is full and the user already has a fair share of it. Never fails for a cluster member.
-    pub(crate) fn set_authenticated_user(
-        &self,
-        user: Arc<User>,
-    ) -> Result<CancellationToken, PortFull> {
+    pub fn set_authenticated_user(&self, user: Arc<User>) -> Result<CancellationToken, PortFull> {
         let mut table = self.lock_table();
         if user.auth_method == AuthMethod::NodeCertificate {
             table.admission.exempt_from_limits(self.id);
@@ -239,7 +236,7 @@ impl ConnectionHandle {
 
     /// Waits until a request without a credential may run. However many connections send such requests, they
     /// take only a small share of the node's time. Cancel-safe.
-    pub(crate) async fn pace_unauthenticated_request(&self) {
+    pub async fn pace_unauthenticated_request(&self) {
         if self.unauthenticated_requests.fetch_add(1, Ordering::Relaxed) >= UNPACED_REQUESTS {
             let mut pacer = self.registry.unauthenticated_pacer.lock().await;
             pacer.wait().await;
@@ -248,7 +245,7 @@ impl ConnectionHandle {
     }
 
     /// Reads and discards the rest of a closing connection's input. Without a credential, that is paced too.
-    pub(crate) async fn discard_input(&self, mut input: impl AsyncRead + Unpin) -> io::Result<()> {
+    pub async fn discard_input(&self, mut input: impl AsyncRead + Unpin) -> io::Result<()> {
         loop {
             let mut part = (&mut input).take(DISCARDED_BYTES_PER_REQUEST);
             if copy(&mut part, &mut sink()).await? < DISCARDED_BYTES_PER_REQUEST {
@@ -261,7 +258,7 @@ impl ConnectionHandle {
     }
 
     /// Waits until a TLS handshake may start, so that a flood of them does not hold up requests.
-    pub(crate) async fn wait_for_handshake_turn(&self) {
+    pub async fn wait_for_handshake_turn(&self) {
         self.pause_login_timer(async {
             let _turn = self.registry.handshake_turns.acquire().await;
             yield_now().await;
@@ -278,7 +275,7 @@ impl ConnectionHandle {
     }
 
     /// The user whose quotas the connection uses. Empty for all unauthenticated connections.
-    pub(crate) fn user_name(&self) -> Arc<str> {
+    pub fn user_name(&self) -> Arc<str> {
         self.lock_table().admission.user_of_connection(self.id).cloned().unwrap_or_default()
     }
 
@@ -287,7 +284,7 @@ impl ConnectionHandle {
         self.lock_table().entries[&self.id].access_ended.clone()
     }
 
-    pub(crate) fn is_authenticated(&self) -> bool {
+    pub fn is_authenticated(&self) -> bool {
         self.lock_table().entries[&self.id].user.is_some()
     }
 

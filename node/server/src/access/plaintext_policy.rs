@@ -5,15 +5,14 @@ use std::net::IpAddr;
 use tokio::net::TcpStream;
 
 /// The error message for a token on a [`TransportSecurity::UntrustedPlaintext`] connection.
-pub(crate) const TLS_REQUIRED_MESSAGE: &str =
-    "this node accepts tokens without TLS only from loopback";
+pub const TLS_REQUIRED_MESSAGE: &str = "this node accepts tokens without TLS only from loopback";
 /// The advice that accompanies [`TLS_REQUIRED_MESSAGE`].
-pub(crate) const TLS_ADVICE: &str = "Use TLS on the same port (https:// or rediss://). If a \
+pub const TLS_ADVICE: &str = "Use TLS on the same port (https:// or rediss://). If a \
      proxy or a service mesh protects the traffic, set plaintext = true in node.toml";
 
 /// Whether a connection is protected against eavesdropping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TransportSecurity {
+pub enum TransportSecurity {
     Tls,
     /// Without TLS, over loopback or a network that the operator trusts.
     TrustedPlaintext,
@@ -23,7 +22,7 @@ pub(crate) enum TransportSecurity {
 
 /// From which addresses a node accepts tokens without TLS (the `plaintext` setting).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PlaintextPolicy {
+pub enum PlaintextPolicy {
     FromLoopback,
     FromAnywhere,
 }
@@ -36,7 +35,7 @@ impl From<bool> for PlaintextPolicy {
 
 impl PlaintextPolicy {
     /// Decides whether to trust a connection that does not use TLS.
-    pub(crate) fn classify_connection(self, stream: &TcpStream) -> TransportSecurity {
+    pub fn classify_connection(self, stream: &TcpStream) -> TransportSecurity {
         if stream.peer_addr().is_ok_and(|peer| self.allows_plaintext_from(peer.ip())) {
             TransportSecurity::TrustedPlaintext
         } else {

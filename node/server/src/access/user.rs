@@ -12,7 +12,7 @@ use rustls::{pki_types::CertificateDer, server::ParsedCertificate};
 /// An authenticated user, with the kind and expiry time of its credential.
 #[derive(Debug)]
 pub struct User {
-    pub(crate) principal: Principal,
+    pub principal: Principal,
     pub(crate) auth_method: AuthMethod,
     /// When the credential expires, in Unix seconds.
     pub(crate) expires: Option<u64>,

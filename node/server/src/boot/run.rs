@@ -20,6 +20,7 @@ use std::{
 use futures_util::future::join_all;
 use quorate_client::{transport, transport::close};
 use quorate_ring::Shard;
+use quorate_view::text_formats;
 use tokio::{
     runtime::{Builder, Handle, Runtime},
     signal::unix::{Signal, SignalKind, signal},
@@ -38,13 +39,12 @@ use super::{
 use crate::{
     access::PortKind,
     config::{NodeConfig, build_info::UNOPTIMISED_WARNING, error::ServeError, files},
+    front_end::{RedisPort, RedisSettings, StartRedis},
     host::{Host, local_shards::introduce_shards, memory_monitor},
     http::{self, HttpFrontend},
     net::{advertised_address::ClientFacingAddress, frames::quic_close_code, listener},
     observe::{logging, traces},
     os::{clock::Clock, host_limits, random, shard_threads::spawn_for_shard},
-    redis::{self, RedisFrontend},
-    view::text_formats,
 };
 
 const LOG_FILTER: &str = "info,fjall=warn,lsm_tree=warn";
@@ -93,7 +93,11 @@ impl StopHandle {
 
 /// Runs a node as this process. Logs to standard error (debug lines too if `verbose`), stops at
 /// SIGTERM or SIGINT, and aborts at a panic. Sets the umask, which also covers the engines' files.
-pub fn serve_standalone(config: &NodeConfig, verbose: bool) -> Result<ExitReason, ServeError> {
+pub fn serve_standalone(
+    config: &NodeConfig,
+    start_redis: StartRedis,
+    verbose: bool,
+) -> Result<ExitReason, ServeError> {
     quorate_store::make_new_files_private();
     logging::init(if verbose { VERBOSE_LOG_FILTER } else { LOG_FILTER });
     traces::check_otlp_compiled_in()?;
@@ -103,7 +107,7 @@ pub fn serve_standalone(config: &NodeConfig, verbose: bool) -> Result<ExitReason
         tracing::warn!("{warning}");
     }
     let stop = StopHandle::default();
-    match run(config, None, &stop, StandaloneOrEmbedded::Standalone) {
+    match run(config, start_redis, None, &stop, StandaloneOrEmbedded::Standalone) {
         // The caller would restart the node, although the operator has asked it to stop.
         Err(error) if error.is_fixed_by_restart() && stop.gracefully.is_cancelled() => {
             tracing::warn!(%error, "stopped; the node recovers at its next start");
@@ -118,10 +122,11 @@ pub fn serve_standalone(config: &NodeConfig, verbose: bool) -> Result<ExitReason
 /// Further shards always bind their own.
 pub fn serve_embedded(
     config: &NodeConfig,
+    start_redis: StartRedis,
     sockets: Option<Sockets>,
     stop: &StopHandle,
 ) -> Result<ExitReason, ServeError> {
-    run(config, sockets, stop, StandaloneOrEmbedded::Embedded)
+    run(config, start_redis, sockets, stop, StandaloneOrEmbedded::Embedded)
 }
 
 /// Whether the node has the process to itself. Only then may it handle signals and panics.
@@ -144,6 +149,7 @@ impl StandaloneOrEmbedded {
 
 fn run(
     config: &NodeConfig,
+    start_redis: StartRedis,
     sockets: Option<Sockets>,
     stop: &StopHandle,
     process: StandaloneOrEmbedded,
@@ -176,7 +182,7 @@ fn run(
     let further_sockets = bind_further_shards(config)?;
     let runtimes = config.shard_count().iter().map(|shard| build_runtime(config, shard));
     let runtimes = runtimes.collect::<Result<Vec<_>, _>>().map_err(ServeError::Start)?;
-    let node = Server { config, clock, stop, process };
+    let node = Server { config, start_redis, clock, stop, process };
     let handles = runtimes.iter().map(|runtime| runtime.handle().clone());
     let shards = booted.into_iter().zip(handles).collect();
     let serve = Box::pin(node.serve(shards, sockets, further_sockets, hangup));
@@ -286,6 +292,7 @@ impl HttpTasks {
 /// Starts and stops what the shards of a node share.
 struct Server<'a> {
     config: &'a NodeConfig,
+    start_redis: StartRedis,
     clock: Clock,
     stop: &'a StopHandle,
     process: StandaloneOrEmbedded,
@@ -379,7 +386,7 @@ impl Server<'_> {
         let listen =
             |listener| tokio::net::TcpListener::from_std(listener).map_err(ServeError::Start);
         if let Some((listener, address)) = redis.zip(shared.redis.clone()) {
-            let settings = redis::RedisSettings {
+            let settings = RedisSettings {
                 tls: shared.tls.clone(),
                 buckets: config.redis_database_buckets(),
                 seed: u64::from_le_bytes(random::random()?),
@@ -389,9 +396,14 @@ impl Server<'_> {
                 scripts: config.redis_scripts,
                 address,
             };
-            let shards =
-                RedisFrontend::for_each_shard(first, &settings, &shared.tasks, &shared.ended);
-            shared.tasks.spawn(redis::serve(shards, listen(listener)?));
+            let (tasks, stop) = (&shared.tasks, &shared.ended);
+            (self.start_redis)(RedisPort {
+                first,
+                listener: listen(listener)?,
+                settings,
+                tasks,
+                stop,
+            });
         }
         let settings = http::HttpSettings {
             allowed_hosts: config.http_allowed_hosts.clone(),

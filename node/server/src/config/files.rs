@@ -71,8 +71,8 @@ pub(crate) fn read_credentials(config: &NodeConfig) -> Result<Credentials, Serve
 }
 
 /// The server certificates of the HTTPS and Redis ports, whose clients need no certificate.
-pub(crate) struct FrontendTls {
-    pub(crate) redis: TlsAcceptor,
+pub struct FrontendTls {
+    pub redis: TlsAcceptor,
     pub(crate) http: TlsAcceptor,
     pub(crate) redis_certificate: FrontendCertificate,
     pub(crate) http_certificate: FrontendCertificate,

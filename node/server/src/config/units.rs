@@ -4,10 +4,9 @@ use std::{fmt, time::Duration};
 
 use bytesize::ByteSize;
 use jiff::fmt::friendly::SpanPrinter;
+use quorate_view::text_formats::parse_duration;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use toml::Value;
-
-use crate::view::text_formats::parse_duration;
 
 /// A number of bytes, written like `"512MiB"` or `"8GiB"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

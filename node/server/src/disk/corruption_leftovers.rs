@@ -6,9 +6,10 @@ use std::{
     path::{self, Path, PathBuf},
 };
 
+use quorate_view::text_formats::format_size;
 use quorate_wire::{ConditionKind, NodeCondition};
 
-use crate::{config::files::write_durably, view::text_formats::format_size};
+use crate::config::files::write_durably;
 
 /// Holds the number of records that have failed their checksum. Their repair leaves no other trace.
 const CORRUPT_RECORD_COUNT_FILE: &str = "engine.corrupt-records";

@@ -13,7 +13,7 @@ use super::{Host, HostState, OutgoingMessage};
 
 impl Host {
     /// Returns the grants and revocations in force, without taking a lock.
-    pub(crate) fn access_table(&self) -> Guard<Arc<AccessTable>> {
+    pub fn access_table(&self) -> Guard<Arc<AccessTable>> {
         self.access.load()
     }
 

@@ -23,7 +23,7 @@ const REPORTED_CREDENTIALS_MAX: usize = 1_024;
 
 impl Host {
     /// Returns the user of a token that is valid now.
-    pub(crate) fn authenticate_token(&self, token: &str) -> Result<Arc<User>, BadCredential> {
+    pub fn authenticate_token(&self, token: &str) -> Result<Arc<User>, BadCredential> {
         let user = self.user_for_token(token).ok_or(BadCredential::Invalid)?;
         self.check_expiry_and_revocation(&user)?;
         Ok(user)
@@ -34,7 +34,7 @@ impl Host {
     }
 
     /// Writes a rejection to the audit log. Names the token's user even if the token is revoked or expired.
-    pub(crate) fn audit_rejection(&self, token: &str, action: &str, why: &str) {
+    pub fn audit_rejection(&self, token: &str, action: &str, why: &str) {
         let owner = self.user_for_token(token);
         audit::log_rejection(owner.as_ref().map(|user| &user.principal), action, why);
     }

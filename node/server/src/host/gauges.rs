@@ -7,6 +7,7 @@ use std::{
 
 use quorate_gossip::{Instant, MemberState};
 use quorate_ring::{MemberId, Shard};
+use quorate_view::cluster_health::ClusterHealth;
 use quorate_wire::{NodeState, by_node::ClusterReport};
 
 use super::Host;
@@ -16,7 +17,6 @@ use crate::{
         text_format::merge_shard_texts,
     },
     os::process_stats,
-    view::cluster_health::ClusterHealth,
 };
 
 impl Host {

@@ -13,6 +13,13 @@ use quorate_client::tls::Identity;
 use quorate_model::format_gate;
 use quorate_ring::MemberId;
 use quorate_store::EngineKind;
+use quorate_view::{
+    health::{
+        CERTIFICATE_RENEWAL_ADVICE, DISK_SPACE_ADVICE, certificate_expiry_warning,
+        disk_full_condition, is_informational, weak_key_condition,
+    },
+    text_formats::format_size,
+};
 use quorate_wire::{ConditionKind, NodeCondition};
 use rustls::{
     client::verify_server_name,
@@ -31,13 +38,6 @@ use crate::{
     disk::watchdog::HANG_TIMEOUT,
     net::advertised_address::ClientFacingAddress,
     os::process_stats,
-    view::{
-        health::{
-            CERTIFICATE_RENEWAL_ADVICE, DISK_SPACE_ADVICE, certificate_expiry_warning,
-            disk_full_condition, is_informational, weak_key_condition,
-        },
-        text_formats::format_size,
-    },
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -299,7 +299,7 @@ impl HealthChangeLogger {
 impl Host {
     /// Returns a condition under which this node cannot serve clients, if it has one. Conditions of the
     /// host take precedence over the node's membership.
-    pub(crate) fn critical_condition(self: &Arc<Self>) -> Option<NodeCondition> {
+    pub fn critical_condition(self: &Arc<Self>) -> Option<NodeCondition> {
         self.serving_shards().find_map(|shard| {
             if !Arc::ptr_eq(&shard, self) {
                 return shard.local_shards.critical_condition.load().as_deref().cloned();

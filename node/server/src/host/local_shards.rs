@@ -91,7 +91,7 @@ pub(crate) fn introduce_shards(hosts: &[Arc<Host>]) {
 
 impl Host {
     /// The name of the node of which this is a shard.
-    pub(crate) fn node_name(&self) -> &str {
+    pub fn node_name(&self) -> &str {
         Shard::split_member_name(&self.name).0
     }
 
@@ -99,7 +99,7 @@ impl Host {
         self.local_shards.shard == Shard::FIRST
     }
 
-    pub(crate) fn is_ready(&self) -> bool {
+    pub fn is_ready(&self) -> bool {
         self.local_shards.is_ready.load(Relaxed)
     }
 
@@ -109,23 +109,23 @@ impl Host {
     }
 
     /// Returns the shard that speaks for the whole node.
-    pub(crate) fn first_shard(self: &Arc<Self>) -> Arc<Self> {
+    pub fn first_shard(self: &Arc<Self>) -> Arc<Self> {
         self.local_shards.host(Shard::FIRST).unwrap_or_else(|| self.clone())
     }
 
     /// Returns all shards of the process in order, including those outside the ring.
-    pub(crate) fn all_shards(&self) -> impl Iterator<Item = Arc<Self>> {
+    pub fn all_shards(&self) -> impl Iterator<Item = Arc<Self>> {
         self.local_shards.hosts.get().into_iter().flatten().filter_map(Weak::upgrade)
     }
 
     /// Returns the shards on which the node's health depends: the first, and the others in the ring.
-    pub(crate) fn serving_shards(&self) -> impl Iterator<Item = Arc<Self>> {
+    pub fn serving_shards(&self) -> impl Iterator<Item = Arc<Self>> {
         let shards = self.all_shards();
         shards.filter(|host| host.is_first_shard() || host.local_shards.ring_shards().is_some())
     }
 
     /// Returns the memory budget of all shards together.
-    pub(crate) fn node_budget(&self) -> MemoryBudget {
+    pub fn node_budget(&self) -> MemoryBudget {
         self.buffers.budget.times(self.all_shards().count())
     }
 
@@ -171,7 +171,7 @@ impl Host {
     }
 
     /// Returns the number of the shard that should serve the next connection: the one with the fewest.
-    pub(crate) fn shard_for_connection(&self, port: PortKind) -> usize {
+    pub fn shard_for_connection(&self, port: PortKind) -> usize {
         let serving =
             self.all_shards().enumerate().filter(|(_, host)| host.local_shards.can_serve());
         let least_busy = serving.min_by_key(|(_, host)| {
@@ -182,7 +182,7 @@ impl Host {
     }
 
     /// Serves a connection on this shard's threads. The first shard has accepted it from `address`.
-    pub(crate) fn spawn_connection<F: Future<Output = ()> + Send>(
+    pub fn spawn_connection<F: Future<Output = ()> + Send>(
         &self,
         tasks: &TaskTracker,
         (stream, address): (TcpStream, SocketAddr),

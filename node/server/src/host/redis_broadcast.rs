@@ -23,10 +23,7 @@ pub(super) type BroadcastHandler = OnceLock<Box<dyn Fn(MemberId, Bytes) + Send +
 
 impl Host {
     /// Registers `receive` for broadcasts from peers. It must not block. Later calls are ignored.
-    pub(crate) fn set_broadcast_handler(
-        &self,
-        receive: impl Fn(MemberId, Bytes) + Send + Sync + 'static,
-    ) {
+    pub fn set_broadcast_handler(&self, receive: impl Fn(MemberId, Bytes) + Send + Sync + 'static) {
         self.broadcast_handler.get_or_init(|| Box::new(receive));
     }
 
@@ -53,7 +50,7 @@ impl Host {
     }
 
     /// Sends a small broadcast to all peers. It does not wait behind published messages.
-    pub(crate) fn broadcast(&self, payload: Bytes) {
+    pub fn broadcast(&self, payload: Bytes) {
         let message = Message::Redis { note: payload };
         for (_, link) in self.links_to_other_nodes() {
             link.send(TrafficClass::Data, &message, &self.metrics);
@@ -62,7 +59,7 @@ impl Host {
 
     /// Sends a pub/sub message to all peers, in order. A slow peer applies backpressure to the publisher. A
     /// peer that is unreachable, or whose queue stays full, misses messages until it has caught up.
-    pub(crate) async fn publish_to_peers(&self, payload: Bytes) {
+    pub async fn publish_to_peers(&self, payload: Bytes) {
         let message = Message::Redis { note: payload };
         for (peer, link) in self.links_to_other_nodes() {
             let max_wait = || {

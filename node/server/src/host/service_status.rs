@@ -11,7 +11,7 @@ use super::Host;
 
 /// The stage of a shard's life cycle. A node is at the greatest stage of its shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum LifecycleStage {
+pub enum LifecycleStage {
     Ready,
     Starting,
     /// The node is being drained or stopped, but serves requests until its grace period ends.
@@ -22,12 +22,12 @@ pub(crate) enum LifecycleStage {
 
 /// The state that determines whether the node can serve clients.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ServiceStatus {
-    pub(crate) stage: LifecycleStage,
+pub struct ServiceStatus {
+    pub stage: LifecycleStage,
     /// The number of nodes in the ring.
-    pub(crate) members: usize,
+    pub members: usize,
     /// The number of reachable nodes, including this one.
-    pub(crate) reachable: usize,
+    pub reachable: usize,
 }
 
 /// Returns the unreachable members among the same `shard` of all nodes, with which a shard shares its keys.
@@ -38,7 +38,7 @@ fn unreachable_peers(view: StateView<'_>, shard: Shard) -> impl Iterator<Item = 
 }
 
 impl Host {
-    pub(crate) fn service_status(&self) -> ServiceStatus {
+    pub fn service_status(&self) -> ServiceStatus {
         let stages = self.serving_shards().map(|shard| shard.lifecycle_stage());
         let stage = stages.max().unwrap_or(LifecycleStage::Starting);
         let inner = self.lock_state();
@@ -80,7 +80,7 @@ impl Host {
     }
 
     /// Returns whether this node can read or write most keys in one of these buckets. `None` if none exists.
-    pub(crate) fn has_quorum_in_any_bucket(&self, buckets: &[String]) -> Option<bool> {
+    pub fn has_quorum_in_any_bucket(&self, buckets: &[String]) -> Option<bool> {
         let inner = self.lock_state();
         let view = inner.node.state_view();
         let mut known = buckets.iter().filter_map(|name| view.can_reach_bucket_quorum(name));
@@ -93,7 +93,7 @@ impl Host {
     }
 
     /// Returns the settings of a bucket, if this node knows it.
-    pub(crate) fn bucket_info(&self, name: &str) -> Option<Arc<BucketInfo>> {
+    pub fn bucket_info(&self, name: &str) -> Option<Arc<BucketInfo>> {
         self.lock_state().node.state_view().bucket(name)
     }
 
@@ -113,7 +113,7 @@ impl Host {
     }
 
     /// The name and the address of each other trusted member of this site that serves Redis clients now.
-    pub(crate) fn peers_serving_redis(&self) -> Vec<(String, String)> {
+    pub fn peers_serving_redis(&self) -> Vec<(String, String)> {
         let mut peers = self.lock_state().node.state_view().redis_peers();
         peers.retain(|(name, _)| self.is_member_with_valid_cert(name));
         peers
@@ -129,7 +129,7 @@ impl Host {
     }
 
     /// Advertises this node's address for `protocol` to its peers. `None` withdraws the address.
-    pub(crate) fn advertise_address(&self, protocol: ClientProtocol, address: Option<String>) {
+    pub fn advertise_address(&self, protocol: ClientProtocol, address: Option<String>) {
         self.apply_inputs_and_send_outputs(|inner, now| {
             inner.node.advertise_client_address(now, protocol, address);
         });

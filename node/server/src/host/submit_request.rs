@@ -9,6 +9,7 @@ use std::{
 };
 
 use quorate_runtime::message::Principal;
+use quorate_view::text_formats::hex;
 use quorate_wire::{Request, Response};
 use tokio::{sync::oneshot, task::yield_now};
 
@@ -20,11 +21,10 @@ use super::{
 use crate::{
     memory::pool::ByteLease,
     observe::{audit, metrics::Op, traces},
-    view::text_formats::hex,
 };
 
 /// The future response to a request from an HTTP or Redis task. Dropping it cancels the request.
-pub(crate) struct PendingResponse {
+pub struct PendingResponse {
     host: Arc<Host>,
     id: u64,
     receiver: oneshot::Receiver<(Response, Option<ByteLease>)>,
@@ -64,11 +64,7 @@ impl Drop for PendingResponse {
 impl Host {
     /// Passes a request that did not come over QUIC to the local shard that suits it. A write without an
     /// operation id gets one.
-    pub(crate) fn submit_request(
-        self: &Arc<Self>,
-        request: Request,
-        from: &Principal,
-    ) -> PendingResponse {
+    pub fn submit_request(self: &Arc<Self>, request: Request, from: &Principal) -> PendingResponse {
         self.submit_with_metric_label(Op::for_request(&request), request, from)
     }
 

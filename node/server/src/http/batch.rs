@@ -16,6 +16,10 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesOrdered};
 use quorate_runtime::{cluster::buckets::Bucket, message::Principal};
+use quorate_view::{
+    data::{ReadView, WriteView},
+    error::error_json,
+};
 use quorate_wire::{
     CappedList, ErrorBody, ErrorCode, GetRequest, Limit, Name, bulk_load::split_generation_name,
     error::shorten,
@@ -45,10 +49,6 @@ use crate::{
             BUDGET_EXEMPT_RESPONSE_BYTES, omit_values_or_reject, reserve_with_default_timeout,
         },
         codec::CLIENT_RESPONSE_POOL_DIVISOR,
-    },
-    view::{
-        data::{ReadView, WriteView},
-        error::error_json,
     },
 };
 

@@ -2,6 +2,7 @@
 
 use axum::{Json, extract::State, http::HeaderMap};
 use quorate_runtime::message::Principal;
+use quorate_view::bucket_size::{SizeView, measure_bucket};
 use quorate_wire::{Request, Response};
 
 use super::{
@@ -9,10 +10,7 @@ use super::{
     error::HttpError,
     shared_state::{HttpFrontend, HttpState},
 };
-use crate::{
-    observe::metrics::Op,
-    view::bucket_size::{SizeView, measure_bucket},
-};
+use crate::observe::metrics::Op;
 
 /// `/v1/buckets/NAME/size`: the keys, items and bytes of a bucket, each marked as exact or approximate.
 pub(super) async fn get_bucket_size(

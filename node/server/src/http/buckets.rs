@@ -9,6 +9,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use quorate_runtime::{cluster::authorization::AccessRight, message::Principal};
+use quorate_view::{cluster::BucketView, text_formats::check_ttl_ms};
 use quorate_wire::{
     BucketChange, BucketInfo, BucketOptions, BucketRequest, IndexInfo, TermKind, error::shorten,
 };
@@ -20,10 +21,7 @@ use super::{
     request_body::receive,
     shared_state::{HttpFrontend, HttpState},
 };
-use crate::{
-    memory::pool::ByteLease,
-    view::{self, cluster::BucketView, text_formats::check_ttl_ms},
-};
+use crate::memory::pool::ByteLease;
 
 /// A change needs a majority of the members, and may wait for another change.
 const TIMEOUT_MS: u32 = 10_000;
@@ -135,8 +133,8 @@ pub(super) async fn remove_index(
 }
 
 fn bucket_has_requested_settings(bucket: &BucketInfo, options: &BucketOptions) -> bool {
-    let mut current = view::to_json_value(BucketView::new(bucket));
-    let requested = view::to_json_value(options);
+    let mut current = quorate_view::to_json_value(BucketView::new(bucket));
+    let requested = quorate_view::to_json_value(options);
     // The view omits these settings when they are disabled.
     current["sorted"] = bucket.sorted.into();
     current["feed_ms"] = bucket.feed_ms.into();
@@ -177,5 +175,5 @@ async fn send_bucket_request(
 
 fn bucket_response(status: StatusCode, bucket: BucketInfo) -> Response {
     let public = BucketInfo { id: None, version_bound: None, ..bucket };
-    (status, Json(view::to_json_value(BucketView::new(&public)))).into_response()
+    (status, Json(quorate_view::to_json_value(BucketView::new(&public)))).into_response()
 }

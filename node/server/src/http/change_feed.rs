@@ -18,6 +18,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use quorate_client::Cursor;
 use quorate_runtime::message::Role;
+use quorate_view::data::ItemView;
 use quorate_wire::{ErrorBody, ErrorCode, FeedReply, FeedRequest, feed::WAIT_MS_MAX};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -35,7 +36,7 @@ use super::{
     shared_state::{HttpFrontend, HttpState},
     url_params::{KeyPath, parse_query, parse_timeout_ms, parse_wait},
 };
-use crate::{access::ConnectionHandle, memory::pool::Permit, observe::audit, view::data::ItemView};
+use crate::{access::ConnectionHandle, memory::pool::Permit, observe::audit};
 
 /// Tells an `EventSource` to reconnect one second after its stream has ended.
 const SSE_RETRY_FIELD: &str = "retry: 1000\n\n";

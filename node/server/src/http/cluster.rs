@@ -9,6 +9,13 @@ use axum::{
     response::Response,
 };
 use quorate_ring::{Phase, Ring};
+use quorate_view::{
+    cluster::{BucketsView, StatusView, SyncView},
+    cluster_health::ClusterHealth,
+    data::ExplainView,
+    ring::{MovingView, PlanView, RingView, TransfersView, moving_partitions},
+    top_and_slow::{DEFAULT_SLOW_LIMIT, SlowView, TopView},
+};
 use quorate_wire::{
     BucketInfo, BucketRequest, ExplainRequest, MaintenanceReply, MaintenanceRequest, RingRequest,
     by_node::ClusterReport,
@@ -25,14 +32,6 @@ use super::{
 use crate::{
     access::plaintext_policy::{PlaintextPolicy, TransportSecurity},
     net::advertised_address::is_loopback,
-    view::{
-        self,
-        cluster::{BucketsView, StatusView, SyncView},
-        cluster_health::ClusterHealth,
-        data::ExplainView,
-        ring::{MovingView, PlanView, RingView, TransfersView, moving_partitions},
-        top_and_slow::{DEFAULT_SLOW_LIMIT, SlowView, TopView},
-    },
 };
 
 const TIMEOUT_MS: u32 = 5_000;
@@ -75,7 +74,7 @@ pub(super) async fn get_cluster_status(State(web): HttpState, headers: HeaderMap
     let layout = buckets.as_deref().map(|buckets| (&ring, buckets));
     let report = ClusterReport::new(reply, Some(&ring));
     let health = ClusterHealth::assess(&report, layout, change.as_deref());
-    Ok(Json(view::to_json_value(StatusBody {
+    Ok(Json(quorate_view::to_json_value(StatusBody {
         status: StatusView::new(&report, &health, false),
         responded_by: web.host.node_name(),
     })))
@@ -119,7 +118,10 @@ pub(super) async fn get_node_addresses(
         let is_usable = if is_loopback(&http) { is_local_caller } else { may_leave_host };
         is_usable.then_some(NodeAddress { name: member.name, site: member.site, http })
     });
-    Ok(Json(view::to_json_value(NodesBody { site: web.host.site.clone(), nodes: nodes.collect() })))
+    Ok(Json(quorate_view::to_json_value(NodesBody {
+        site: web.host.site.clone(),
+        nodes: nodes.collect(),
+    })))
 }
 
 /// `/v1/repair`: reports whether the replicas agree, in the JSON of `repair --wait`. Does not start a repair.
@@ -131,7 +133,7 @@ pub(super) async fn get_repair_status(State(web): HttpState, headers: HeaderMap)
     else {
         return Err(HttpError::unexpected_response());
     };
-    Ok(Json(view::to_json_value(SyncView::new(&reply))))
+    Ok(Json(quorate_view::to_json_value(SyncView::new(&reply))))
 }
 
 /// `/v1/top`: the output of `top --once`.
@@ -142,7 +144,7 @@ pub(super) async fn get_top_activity(State(web): HttpState, headers: HeaderMap) 
     else {
         return Err(HttpError::unexpected_response());
     };
-    Ok(Json(view::to_json_value(TopView::new(&report))))
+    Ok(Json(quorate_view::to_json_value(TopView::new(&report))))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -167,7 +169,7 @@ pub(super) async fn get_slow_requests(
     else {
         return Err(HttpError::unexpected_response());
     };
-    Ok(Json(view::to_json_value(SlowView::new(&report))))
+    Ok(Json(quorate_view::to_json_value(SlowView::new(&report))))
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -196,7 +198,7 @@ pub(super) async fn get_ring(State(web): HttpState, headers: HeaderMap) -> JsonR
     let counts = placements.iter().flat_map(|placement| ring.replicas_per_site(*placement));
     let here = counts.filter(|(site, _)| *site == web.host.site);
     let n = here.map(|(_, count)| count).max().unwrap_or(1);
-    Ok(Json(view::to_json_value(RingBody {
+    Ok(Json(quorate_view::to_json_value(RingBody {
         ring: RingView::new(&ring.by_node(), reply.state),
         n,
         moving: moving_partitions(&web.host.cluster_config(), &placements),
@@ -219,7 +221,7 @@ async fn fetch_bucket_infos(
 /// `/v1/buckets`: the output of `bucket list`, without sizes.
 pub(super) async fn get_bucket_list(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let buckets = &fetch_bucket_infos(&web, &headers).await?;
-    Ok(Json(view::to_json_value(BucketsView { buckets })))
+    Ok(Json(quorate_view::to_json_value(BucketsView { buckets })))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -274,7 +276,7 @@ pub(super) async fn get_ring_transfers(State(web): HttpState, headers: HeaderMap
         return Err(HttpError::unexpected_response());
     };
     let response = response.by_node();
-    Ok(Json(view::to_json_value(TransfersBody {
+    Ok(Json(quorate_view::to_json_value(TransfersBody {
         transfers: TransfersView::new(&response),
         staged: &response.staged,
     })))
@@ -287,5 +289,5 @@ pub(super) async fn get_ring_plan(State(web): HttpState, headers: HeaderMap) -> 
     else {
         return Err(HttpError::unexpected_response());
     };
-    Ok(Json(view::to_json_value(PlanView::new(&plan.by_node()))))
+    Ok(Json(quorate_view::to_json_value(PlanView::new(&plan.by_node()))))
 }

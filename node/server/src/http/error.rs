@@ -10,13 +10,11 @@ use axum::{
     http::{HeaderName, HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
+use quorate_view::{error::error_json, escape::escape_text};
 use quorate_wire::{ErrorBody, ErrorCode, Limit, error::shorten};
 use serde_json::{Value, json};
 
-use crate::{
-    net::buffer_pools::overloaded_error,
-    view::{error::error_json, escape::escape_text},
-};
+use crate::net::buffer_pools::overloaded_error;
 
 /// Marks the response to a request that failed before reaching the node, so the load metrics still lack it.
 #[derive(Clone, Copy)]

@@ -18,6 +18,7 @@ use axum::{
 };
 use futures_util::{StreamExt as _, stream};
 use quorate_runtime::{cluster::authorization::AccessRight, message::Principal};
+use quorate_view::text_formats::rfc3339;
 use quorate_wire::Limit;
 use serde_json::{Value, json};
 use tokio::{
@@ -29,9 +30,7 @@ use super::{
     error::HttpError,
     shared_state::{HttpFrontend, HttpState},
 };
-use crate::{
-    access::ConnectionHandle, host::Host, memory::pool::Permit, view::text_formats::rfc3339,
-};
+use crate::{access::ConnectionHandle, host::Host, memory::pool::Permit};
 
 const KEEP_ALIVE_COMMENT: &str = ": still here\n\n";
 /// The interval between keep-alive comments in the event stream.

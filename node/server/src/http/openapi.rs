@@ -6,6 +6,13 @@
 use std::sync::LazyLock;
 
 use axum::{http::header, response::IntoResponse};
+use quorate_view::{
+    bucket_size::SizeView,
+    cluster::{BucketView, BucketsView, SyncView},
+    data::{ExplainView, ReadView, WriteView},
+    ring::PlanView,
+    top_and_slow::{SlowView, TopView},
+};
 use quorate_wire::BucketOptions;
 use schemars::{JsonSchema, SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Map, Value, json};
@@ -21,13 +28,6 @@ use super::{
     range_query::{PageView, Parameters},
     read::{GetQuery, KeysPage, KeysQuery},
     write::WriteQuery,
-};
-use crate::view::{
-    bucket_size::SizeView,
-    cluster::{BucketView, BucketsView, SyncView},
-    data::{ExplainView, ReadView, WriteView},
-    ring::PlanView,
-    top_and_slow::{SlowView, TopView},
 };
 
 const JSON_CONTENT_TYPE: &str = "application/json";

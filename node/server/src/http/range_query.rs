@@ -9,6 +9,7 @@ use axum::{
 };
 use bytes::Bytes;
 use quorate_client::Cursor;
+use quorate_view::data::ItemView;
 use quorate_wire::{QueryRange, QueryRequest, QuerySource, WatchedRead};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
@@ -21,7 +22,6 @@ use super::{
     shared_state::{HttpFrontend, HttpState},
     url_params::{KeyPath, parse_query, parse_timeout_ms, parse_wait, query_param_bytes},
 };
-use crate::view::data::ItemView;
 
 /// The parameters of a query. An empty one counts as missing. The bounds need not be UTF-8, so
 /// [`parse_range`] parses them.

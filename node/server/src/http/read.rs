@@ -14,6 +14,10 @@ use axum::{
 use bytes::Bytes;
 use quorate_client::{Context, Cursor, TextError};
 use quorate_runtime::message::Principal;
+use quorate_view::{
+    data::{NameView, ReadView},
+    text_formats::{hex, rfc3339},
+};
 use quorate_wire::{
     ContentType, ErrorBody, ErrorCode, GetRequest, KeysRequest, Version, WatchedRead,
 };
@@ -32,10 +36,6 @@ use super::{
     url_params::{
         KeyPath, param_bytes_or_empty, parse_query, parse_sites, parse_timeout_ms, parse_wait,
     },
-};
-use crate::view::{
-    data::{NameView, ReadView},
-    text_formats::{hex, rfc3339},
 };
 
 const EXPECT_SINGLE_VALUE_HEADER: HeaderName = HeaderName::from_static("x-quorate-expect");

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use axum::http::Uri;
 use bytes::Bytes;
+use quorate_view::text_formats::{parse_duration, parse_timeout};
 use quorate_wire::{Name, Sites};
 use serde::de::DeserializeOwned;
 
 use super::error::HttpError;
-use crate::view::text_formats::{parse_duration, parse_timeout};
 
 const BAD_ESCAPE_MESSAGE: &str = "invalid percent-encoding: % must be followed by two hex digits";
 /// The timeout of a request that does not set one.

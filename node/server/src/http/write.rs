@@ -11,6 +11,7 @@ use axum::{
 };
 use quorate_client::Context;
 use quorate_runtime::message::Principal;
+use quorate_view::data::WriteView;
 use quorate_wire::Mode;
 use schemars::JsonSchema;
 use serde::{Deserialize, de::IgnoredAny};
@@ -30,7 +31,6 @@ use super::{
 };
 use crate::{
     memory::pool::ALWAYS_GRANTED_LEASE_BYTES, net::buffer_pools::reserve_with_default_timeout,
-    view::data::WriteView,
 };
 
 #[derive(Deserialize, JsonSchema)]

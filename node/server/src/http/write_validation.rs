@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use quorate_client::{Context, OpId, raw};
 use quorate_runtime::{cluster::buckets::Bucket, message::Principal};
+use quorate_view::text_formats::{parse_duration, parse_ttl};
 use quorate_wire::{
     Condition, ErrorBody, ErrorCode, GetRequest, Mode, Name, Request, Response, Sites, UpdateKind,
     WriteBasis, WriteGuard, WriteRequest,
@@ -16,7 +17,6 @@ use serde::Deserialize;
 use tokio::time::Instant;
 
 use super::{error::invalid_argument, reject_unused_input, shared_state::HttpFrontend};
-use crate::view::text_formats::{parse_duration, parse_ttl};
 
 /// The kind of a write. `increment` adds `by` to a counter, or to a number in a strong bucket. `append`
 /// extends a value in a strong bucket. `add` adds the member `sort` to a set. `renew` sets a new `ttl`.

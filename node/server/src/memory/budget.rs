@@ -8,8 +8,7 @@ use std::{fs, path::Path};
 use quorate_model::limits::Limits;
 use quorate_runtime::replica::HASH_TABLE_SLOT_BYTES;
 use quorate_store::{DiskOptions, EngineKind};
-
-use crate::view::text_formats::format_size;
+use quorate_view::text_formats::format_size;
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
@@ -24,7 +23,7 @@ const MEMTABLE_COUNT: usize = 4;
 
 /// The memory that a node or one of its shards may use, and the share of each of its parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct MemoryBudget {
+pub struct MemoryBudget {
     total: usize,
     engine: EngineKind,
 }
@@ -32,7 +31,7 @@ pub(crate) struct MemoryBudget {
 impl MemoryBudget {
     /// Checks the setting against the memory that is `available`, if that is known. The default is half
     /// of it, because the operating system needs the other half to cache the store's files.
-    pub(crate) fn new(setting: Option<u64>, available: Option<u64>) -> Result<Self, String> {
+    pub fn new(setting: Option<u64>, available: Option<u64>) -> Result<Self, String> {
         let minimum = TOTAL_MIN as u64;
         let total = setting.unwrap_or_else(|| (available.unwrap_or(0) / 2).max(minimum));
         let total_text = format_size(total);
@@ -81,7 +80,7 @@ impl MemoryBudget {
         Self { engine, ..self }
     }
 
-    pub(crate) const fn total(self) -> usize {
+    pub const fn total(self) -> usize {
         self.total
     }
 
@@ -125,34 +124,34 @@ impl MemoryBudget {
     }
 
     /// The memory limit for Redis subscriptions. Like both pub/sub limits below, it comes out of the reserve.
-    pub(crate) fn redis_subscription_bytes(self) -> usize {
+    pub fn redis_subscription_bytes(self) -> usize {
         self.capped_share_of_total(64, 64 * MIB)
     }
 
     /// The memory limit for published messages that Redis subscribers have not read.
-    pub(crate) fn pubsub_backlog_bytes(self) -> usize {
+    pub fn pubsub_backlog_bytes(self) -> usize {
         self.capped_share_of_total(32, 128 * MIB)
     }
 
     /// The memory limit for pub/sub messages queued for peers. The same limit applies separately to messages
     /// received from peers.
-    pub(crate) fn pubsub_peer_queue_bytes(self) -> usize {
+    pub fn pubsub_peer_queue_bytes(self) -> usize {
         self.capped_share_of_total(64, 64 * MIB)
     }
 
     /// The memory limit for Redis pipelines whose clients do not read their replies yet. They are part of the
     /// reserve.
-    pub(crate) fn redis_pipeline_bytes(self) -> usize {
+    pub fn redis_pipeline_bytes(self) -> usize {
         self.capped_share_of_total(8, 1_024 * MIB)
     }
 
     /// The memory limit for the values that Redis commands decode and write. Comes out of the reserve.
-    pub(crate) fn redis_value_bytes(self) -> usize {
+    pub fn redis_value_bytes(self) -> usize {
         self.capped_share_of_total(16, 1_024 * MIB)
     }
 
     /// The QUIC receive window of a client in bytes, given the number of open `connections`.
-    pub(crate) fn client_receive_window(self, connections: usize) -> usize {
+    pub fn client_receive_window(self, connections: usize) -> usize {
         // Round down to a power of two, so that the window rarely changes with the number of clients.
         let fraction = self.total / 64 / connections.max(1);
         1 << fraction.clamp(32 * KIB, 16 * MIB).ilog2()
@@ -197,7 +196,7 @@ impl MemoryBudget {
     }
 
     /// The limits of the core that concern memory; the others have their defaults.
-    pub(crate) fn state_machine_memory_limits(self) -> Limits {
+    pub fn state_machine_memory_limits(self) -> Limits {
         let defaults = Limits::default();
         Limits {
             requests_max: self.capped_share_of_total(64 * KIB, defaults.requests_max),

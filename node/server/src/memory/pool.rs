@@ -20,7 +20,7 @@ use tokio::sync::{Notify, Semaphore};
 
 /// A connection may hold this many bytes even if the node's pool is full. So clients with large values
 /// do not hold up those with small ones.
-pub(crate) const ALWAYS_GRANTED_LEASE_BYTES: usize = 16 << 10;
+pub const ALWAYS_GRANTED_LEASE_BYTES: usize = 16 << 10;
 
 /// A sub-pool does not count as full below this many bytes, even if the node's pool is. So one slow peer
 /// does not make the send queues to the others drop their messages.
@@ -32,7 +32,7 @@ const PERMIT_WAKEUPS_PER_ROUND: usize = 64;
 
 /// A byte budget that is shared by many buffers.
 #[derive(Debug)]
-pub(crate) struct BytePool {
+pub struct BytePool {
     max: usize,
     used: AtomicUsize,
     /// The bytes that users hold beyond half of this pool. Racing updates may make it negative for a moment.
@@ -56,62 +56,62 @@ enum ParentPool {
 
 /// A semaphore of which each user gets a fair share.
 #[derive(Debug)]
-pub(crate) struct FairSemaphore(Arc<BytePool>);
+pub struct FairSemaphore(Arc<BytePool>);
 
 /// A permit from [`FairSemaphore`], released on drop.
 #[derive(Debug)]
-pub(crate) struct Permit {
+pub struct Permit {
     _lease: ByteLease,
 }
 
 impl FairSemaphore {
-    pub(crate) fn new(count: usize) -> Self {
+    pub fn new(count: usize) -> Self {
         let wakeups_max =
             if count > PERMIT_WAKEUPS_PER_ROUND { PERMIT_WAKEUPS_PER_ROUND } else { 1 };
         Self(BytePool::with_parent(count, ParentPool::None, wakeups_max))
     }
 
     /// Creates a semaphore of two thirds of `limit`, so that overdrawn fair shares stay within `limit`.
-    pub(crate) fn with_hard_limit(limit: usize) -> Self {
+    pub fn with_hard_limit(limit: usize) -> Self {
         Self::new(limit / 3 * 2)
     }
 
     /// Acquires a permit, queueing behind the earlier tasks of the same user. Cancel-safe.
-    pub(crate) async fn acquire(&self, user: &str) -> Permit {
+    pub async fn acquire(&self, user: &str) -> Permit {
         Permit { _lease: self.0.sub_pool_for_user(user).reserve(1).await }
     }
 
     /// Returns a permit if the user's share has one, even if tasks wait for it.
-    pub(crate) fn try_acquire(&self, user: &str) -> Option<Permit> {
+    pub fn try_acquire(&self, user: &str) -> Option<Permit> {
         let share = self.0.sub_pool_for_user(user);
         (!share.is_full()).then(|| Permit { _lease: share.reserve_without_waiting(1) })
     }
 
-    pub(crate) fn permits_held_by(&self, user: &str) -> usize {
+    pub fn permits_held_by(&self, user: &str) -> usize {
         self.0.sub_pool_for_user(user).used()
     }
 }
 
 /// Bytes reserved in a [`BytePool`], released on drop.
 #[derive(Debug)]
-pub(crate) struct ByteLease {
+pub struct ByteLease {
     pool: Arc<BytePool>,
     bytes: usize,
 }
 
 impl BytePool {
-    pub(crate) fn new(max: usize) -> Arc<Self> {
+    pub fn new(max: usize) -> Arc<Self> {
         Self::with_parent(max, ParentPool::None, 1)
     }
 
     /// Returns a sub-pool for one connection or purpose, which may use `1 / divisor` of this pool.
-    pub(crate) fn sub_pool(self: &Arc<Self>, divisor: usize) -> Arc<Self> {
+    pub fn sub_pool(self: &Arc<Self>, divisor: usize) -> Arc<Self> {
         Self::with_parent(self.max / divisor, ParentPool::SubPoolOf(self.clone()), self.wakeups_max)
     }
 
     /// Returns a user's share of this pool. If this is a sub-pool, the result is a sub-pool of the user's
     /// share of the parent.
-    pub(crate) fn sub_pool_for_user(self: &Arc<Self>, user: &str) -> Arc<Self> {
+    pub fn sub_pool_for_user(self: &Arc<Self>, user: &str) -> Arc<Self> {
         let mut shares = self.shares.lock().expect("a panic ends the process");
         if let Some(share) = shares.get(user).and_then(Weak::upgrade) {
             return share;
@@ -149,11 +149,11 @@ impl BytePool {
         })
     }
 
-    pub(crate) const fn max(&self) -> usize {
+    pub const fn max(&self) -> usize {
         self.max
     }
 
-    pub(crate) fn used(&self) -> usize {
+    pub fn used(&self) -> usize {
         self.used.load(Ordering::Relaxed)
     }
 
@@ -187,7 +187,7 @@ impl BytePool {
         }
     }
 
-    pub(crate) fn is_full(&self) -> bool {
+    pub fn is_full(&self) -> bool {
         self.max <= self.bytes_counted_against_max()
             || (SUB_POOL_GUARANTEED_BYTES < self.used()
                 && self.parent_of_sub_pool().is_some_and(Self::is_full))
@@ -195,7 +195,7 @@ impl BytePool {
 
     /// True if [`reserve_without_waiting`](Self::reserve_without_waiting) has overdrawn the node's pool to
     /// twice its size, or to three times its size including other users' usage beyond their fair share.
-    pub(crate) fn is_over_hard_limit(&self) -> bool {
+    pub fn is_over_hard_limit(&self) -> bool {
         let pool = self.parent_of_sub_pool().unwrap_or(self);
         2 * pool.max <= pool.bytes_counted_against_max()
             || 3 * pool.max <= pool.pool_of_all_users().used()
@@ -209,18 +209,18 @@ impl BytePool {
     }
 
     /// True if a task waits for bytes.
-    pub(crate) fn has_waiters(&self) -> bool {
+    pub fn has_waiters(&self) -> bool {
         self.wait_queue.available_permits() < self.wakeups_max
     }
 
     /// True if a task waits for bytes in any user's share of this pool.
-    pub(crate) fn has_waiters_of_any_user(&self) -> bool {
+    pub fn has_waiters_of_any_user(&self) -> bool {
         let shares = self.shares.lock().expect("a panic ends the process");
         shares.values().filter_map(Weak::upgrade).any(|share| share.has_waiters())
     }
 
     /// Waits until the pool is not full, and takes `bytes`. Cancel-safe.
-    pub(crate) async fn reserve(self: &Arc<Self>, bytes: usize) -> ByteLease {
+    pub async fn reserve(self: &Arc<Self>, bytes: usize) -> ByteLease {
         let _own = self.wait_for_capacity().await;
         let _whole = match self.parent_of_sub_pool() {
             Some(whole) if ALWAYS_GRANTED_LEASE_BYTES < self.used() + bytes => {
@@ -244,7 +244,7 @@ impl BytePool {
     }
 
     /// Takes `bytes` without waiting, for memory that is in use already.
-    pub(crate) fn reserve_without_waiting(self: &Arc<Self>, bytes: usize) -> ByteLease {
+    pub fn reserve_without_waiting(self: &Arc<Self>, bytes: usize) -> ByteLease {
         let pool = self.clone();
         let mut lease = ByteLease { pool, bytes: 0 };
         lease.grow_without_waiting(bytes);
@@ -285,18 +285,18 @@ impl BytePool {
 }
 
 impl ByteLease {
-    pub(crate) const fn bytes(&self) -> usize {
+    pub const fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Takes further bytes without waiting.
-    pub(crate) fn grow_without_waiting(&mut self, bytes: usize) {
+    pub fn grow_without_waiting(&mut self, bytes: usize) {
         self.bytes += bytes;
         self.pool.adjust_used(bytes.cast_signed());
     }
 
     /// Grows the lease to `bytes` without waiting, unless it is that large already.
-    pub(crate) fn grow_to_cover(&mut self, bytes: usize) {
+    pub fn grow_to_cover(&mut self, bytes: usize) {
         self.grow_without_waiting(bytes.saturating_sub(self.bytes));
     }
 
@@ -313,7 +313,7 @@ impl ByteLease {
 
     /// Like [`grow_to_at_least`](Self::grow_to_at_least), but returns false instead of reserving the
     /// remainder.
-    pub(crate) fn try_grow_to_at_least(&mut self, arrived: usize) -> bool {
+    pub fn try_grow_to_at_least(&mut self, arrived: usize) -> bool {
         let more = arrived.saturating_sub(self.bytes);
         let has_capacity =
             more == 0 || self.pool.bytes_counted_against_max() + more < self.pool.max / 2;
@@ -324,7 +324,7 @@ impl ByteLease {
     }
 
     /// Takes further bytes, unless other leases fill the pool. As in `reserve`, a small lease always passes.
-    pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
+    pub fn try_grow(&mut self, bytes: usize) -> bool {
         let is_small =
             self.bytes + bytes <= ALWAYS_GRANTED_LEASE_BYTES && !self.pool.is_over_hard_limit();
         let has_capacity =
@@ -337,7 +337,7 @@ impl ByteLease {
     }
 
     /// Ties the lease to `data`, so that it is released when the last slice of the result is dropped.
-    pub(crate) fn attach_to_bytes(self, data: Bytes) -> Bytes {
+    pub fn attach_to_bytes(self, data: Bytes) -> Bytes {
         Bytes::from_owner(LeasedBytes { data, _lease: self })
     }
 }

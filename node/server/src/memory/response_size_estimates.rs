@@ -79,7 +79,7 @@ impl ResponseSizeEstimates {
     }
 
     /// Returns the estimated response size in bytes. A put's value size also updates the estimate for gets.
-    pub(crate) fn estimate(&self, request: &Request) -> usize {
+    pub fn estimate(&self, request: &Request) -> usize {
         let Some(BucketEstimateIndex(kind, slot)) = BucketEstimateIndex::for_request(request)
         else {
             return 0;

@@ -10,11 +10,11 @@ use quorate_client::transport::Resolver;
 
 /// Where the clients of one protocol reach this node.
 #[derive(Clone, Debug)]
-pub(crate) struct ClientFacingAddress {
+pub struct ClientFacingAddress {
     /// The address of the listening socket.
-    pub(crate) bound: SocketAddr,
+    pub bound: SocketAddr,
     /// The host advertised to clients. An IPv6 address has no brackets.
-    pub(crate) host: String,
+    pub host: String,
     /// False if the socket is on loopback while the cluster is not. The clients of other nodes would
     /// look for this node on their own machines.
     is_advertised: bool,
@@ -32,7 +32,7 @@ impl ClientFacingAddress {
     }
 
     /// The address that the other nodes pass on to their clients.
-    pub(crate) fn advertised(&self) -> Option<String> {
+    pub fn advertised(&self) -> Option<String> {
         let port = self.bound.port();
         self.is_advertised.then(|| match self.host.parse() {
             Ok(ip) => SocketAddr::new(ip, port).to_string(),

@@ -6,7 +6,7 @@
 //! then, so its response only loses its values.
 //!
 //! Each protocol charges its responses in one place, where they leave: `http/response_body.rs`,
-//! `redis/reply_queue.rs` and `net/send_queue.rs`.
+//! `net/send_queue.rs`, and `reply_queue.rs` of the Redis front end.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,23 +23,23 @@ use crate::{
 };
 
 /// How long a request waits for memory before it is rejected. An HTTP read with a long timeout waits longer.
-pub(crate) const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
+pub const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A response up to this size is never rejected, because that would save nothing. It needs no charge of its
 /// own, because the number of requests in progress is limited.
-pub(crate) const BUDGET_EXEMPT_RESPONSE_BYTES: usize = 1 << 10;
+pub const BUDGET_EXEMPT_RESPONSE_BYTES: usize = 1 << 10;
 
 /// The node's pools of memory for its connections.
 #[derive(Debug)]
-pub(crate) struct BufferPools {
-    pub(crate) budget: MemoryBudget,
-    pub(crate) requests: Arc<BytePool>,
-    pub(crate) responses: Arc<BytePool>,
+pub struct BufferPools {
+    pub budget: MemoryBudget,
+    pub requests: Arc<BytePool>,
+    pub responses: Arc<BytePool>,
     pub(crate) peers: Arc<BytePool>,
     pub(crate) pubsub_relay: Arc<BytePool>,
     pub(crate) reads: Arc<BytePool>,
     /// Permits for each QUIC client's streams beyond its first, because each may buffer a small frame.
     pub(crate) stream_permits: FairSemaphore,
-    pub(crate) response_sizes: ResponseSizeEstimates,
+    pub response_sizes: ResponseSizeEstimates,
 }
 
 impl BufferPools {
@@ -71,7 +71,7 @@ impl BufferPools {
     }
 
     /// Charges memory that is already in use to the user's response pool. Reads wait while that is full.
-    pub(crate) fn charge_response(&self, user: &str, bytes: usize) -> ByteLease {
+    pub fn charge_response(&self, user: &str, bytes: usize) -> ByteLease {
         self.responses.sub_pool_for_user(user).reserve_without_waiting(bytes)
     }
 
@@ -142,10 +142,7 @@ pub(crate) fn omit_values_or_reject(
 }
 
 /// Reserves memory for one request. A small request never waits. `None` after `MEMORY_WAIT_TIMEOUT`.
-pub(crate) async fn reserve_with_default_timeout(
-    pool: &Arc<BytePool>,
-    bytes: usize,
-) -> Option<ByteLease> {
+pub async fn reserve_with_default_timeout(pool: &Arc<BytePool>, bytes: usize) -> Option<ByteLease> {
     reserve_within_timeout(pool, bytes, MEMORY_WAIT_TIMEOUT).await
 }
 
@@ -198,7 +195,7 @@ pub(crate) fn data_request_timeout_mut(request: &mut Request) -> Option<&mut u32
 }
 
 /// Counts a request that is rejected for lack of memory, and returns its error.
-pub(crate) fn count_and_build_overload_error(limit: Limit, metrics: &Metrics) -> ErrorBody {
+pub fn count_and_build_overload_error(limit: Limit, metrics: &Metrics) -> ErrorBody {
     metrics.count_rejected(limit);
     overloaded_error(limit)
 }

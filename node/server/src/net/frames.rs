@@ -5,20 +5,19 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
 use quorate_ring::{ClusterVersion, NAME_BYTES_MAX, Shard};
+use quorate_view::escape::needs_escape;
 use quorate_wire::{
     DecodeError, ErrorBody, ErrorCode, Frame, FrameError, FrameReader, Hello, HelloError,
     HelloReply, Response, decode_body, frame, frame::kind,
 };
 use tokio::time::{Instant, timeout};
 
-use crate::view::escape::needs_escape;
-
 /// The maximum time for a TLS handshake, and for the exchange of hello frames after it.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A stream that makes no progress for this long, while it occupies memory, loses its connection.
-pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// How far a large request may fall behind [`UPLOAD_BYTES_PER_SECOND_MIN`]. It occupies memory meanwhile.
-pub(crate) const LARGE_FRAME_TIMEOUT: Duration = Duration::from_mins(1);
+pub const LARGE_FRAME_TIMEOUT: Duration = Duration::from_mins(1);
 /// A request that keeps arriving at this rate is never cut off.
 const UPLOAD_BYTES_PER_SECOND_MIN: u32 = 8 << 10;
 /// The maximum size of the connecting side's hello, which no pool counts.

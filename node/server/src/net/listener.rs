@@ -15,11 +15,11 @@ use tokio::{
 use crate::access::{ConnectionRegistry, PortKind};
 
 /// The first byte of a TLS handshake. No Redis command and no HTTP request begins with this byte.
-pub(crate) const TLS_HANDSHAKE_BYTE: u8 = 0x16;
-pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+pub const TLS_HANDSHAKE_BYTE: u8 = 0x16;
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of connections that wait to be accepted. The system may allow fewer
 /// (`net.core.somaxconn`).
-pub(crate) const BACKLOG: u16 = u16::MAX;
+pub const BACKLOG: u16 = u16::MAX;
 
 /// The limit on a socket's unsent bytes in the kernel. With the default of megabytes, writes block for so
 /// long that a slow reader is indistinguishable from a stalled one.
@@ -51,7 +51,7 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
 }
 
 /// Returns the next connection and its client's address, once the port has a socket for it. Cancel-safe.
-pub(crate) async fn accept(
+pub async fn accept(
     listener: &TcpListener,
     connections: &ConnectionRegistry,
     port: PortKind,

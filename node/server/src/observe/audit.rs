@@ -16,6 +16,7 @@ use quorate_runtime::{
     cluster::authorization::{AccessRight, AccessTable},
     message::{Principal, Role},
 };
+use quorate_view::escape::escape_line;
 use quorate_wire::{
     AccessChange, AccessRequest, BucketRequest, ErrorBody, ErrorCode, MaintenanceRequest, Request,
     Response,
@@ -24,7 +25,6 @@ use quorate_wire::{
 use super::logging::{
     AUDIT_LOG_TARGET, FIELD_BYTES_MAX, count_dropped_lines, is_audit_backlog_full,
 };
-use crate::view::escape::escape_line;
 
 /// How many rejections of one user are logged in a period.
 const LOGGED_REJECTIONS_MAX: u32 = 100;
@@ -131,7 +131,7 @@ fn admit_optional_entry() -> bool {
 }
 
 /// An audited action in progress. It is logged on drop, so a client cannot hide it by disconnecting.
-pub(crate) struct PendingAuditEntry {
+pub struct PendingAuditEntry {
     principal: Principal,
     address: Option<SocketAddr>,
     action: String,
@@ -142,7 +142,7 @@ pub(crate) struct PendingAuditEntry {
 
 impl PendingAuditEntry {
     /// Begins the entry of a change. Fails if the log is blocked, unless an administrator makes the change.
-    pub(crate) fn begin_change(principal: &Principal, action: String) -> Result<Self, ErrorBody> {
+    pub fn begin_change(principal: &Principal, action: String) -> Result<Self, ErrorBody> {
         if principal.role < Role::Admin && is_audit_backlog_full() {
             let message = "this node cannot write its audit log";
             return Err(ErrorBody::new(ErrorCode::Unavailable, message)
@@ -208,7 +208,7 @@ impl PendingAuditEntry {
     }
 
     /// Logs the action as done, or with its error.
-    pub(crate) fn log_outcome(mut self, error: Option<&str>) {
+    pub fn log_outcome(mut self, error: Option<&str>) {
         self.outcome = Some(error.unwrap_or("ok").to_owned());
     }
 }
@@ -273,7 +273,7 @@ pub(crate) fn log_join_request(applicant: &Principal) {
 }
 
 /// Logs a rejection. `principal` is `None` without an authentic credential.
-pub(crate) fn log_rejection(principal: Option<&Principal>, action: &str, why: &str) {
+pub fn log_rejection(principal: Option<&Principal>, action: &str, why: &str) {
     if may_log_rejection(principal) {
         tracing::warn!(
             target: AUDIT_LOG_TARGET,

@@ -124,7 +124,7 @@ struct RequestSeries {
 
 /// All Prometheus time series of one node.
 #[derive(Debug)]
-pub(crate) struct Metrics {
+pub struct Metrics {
     registry: Registry,
     requests: [[RequestSeries; OUTCOMES.len()]; OP_LABELS.len()],
     request_durations: Family<RequestLabels, Histogram>,
@@ -138,7 +138,7 @@ pub(crate) struct Metrics {
     pub(crate) corrupt_messages: Counter,
     pub(crate) clocks_corrected: Counter,
     pub(crate) timestamps_ahead: Counter,
-    pub(crate) undecodable_messages: Counter,
+    pub undecodable_messages: Counter,
     pub(crate) cancels: Counter,
     pub(crate) messages_sent: Counter,
     pub(crate) forwarded: Counter,
@@ -387,7 +387,7 @@ impl Metrics {
     }
 
     /// Counts a request rejected before it reached the node, both by limit and in the dashboard's errors.
-    pub(crate) fn count_rejected(&self, limit: Limit) {
+    pub fn count_rejected(&self, limit: Limit) {
         self.count_limit_reached(limit);
         self.load.count_error(ErrorCode::Overloaded);
     }
@@ -398,7 +398,7 @@ impl Metrics {
         self.rejections.get_or_create(&[("limit", limit.as_str())]).inc();
     }
 
-    pub(crate) fn count_dropped_message(&self, class: &'static str) {
+    pub fn count_dropped_message(&self, class: &'static str) {
         self.messages_dropped.get_or_create(&[("class", class)]).inc();
     }
 

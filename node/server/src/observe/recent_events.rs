@@ -21,11 +21,10 @@ use quorate_runtime::{
     effect::{observability_event::Event, request_tracking::timeline::names_bucket},
     message::BucketId,
 };
+use quorate_view::{data::BucketKeyView, text_formats::rfc3339};
 use quorate_wire::{Name, by_node::node_of};
 use serde_json::{Value, json};
 use tokio::sync::watch;
-
-use crate::view::{self, data::BucketKeyView, text_formats::rfc3339};
 
 /// The maximum number of recent events that are kept.
 const EVENTS_MAX: usize = 256;
@@ -84,7 +83,8 @@ impl IdToNameLookup<'_> {
     fn key_event_json(&self, kind: &str, key: &RecordKey) -> Option<Value> {
         let bucket = (self.bucket)(key.bucket)?;
         let (key, sort) = key.key_and_sort_key();
-        let mut json = view::to_json_value(BucketKeyView::new(&bucket, &Name::new(key, sort)));
+        let mut json =
+            quorate_view::to_json_value(BucketKeyView::new(&bucket, &Name::new(key, sort)));
         json["kind"] = json!(kind);
         Some(json)
     }

@@ -47,7 +47,7 @@ fn read_together(mut mono: impl FnMut() -> Instant, wall_ms: impl Fn() -> u64) -
 
 /// A clock that counts from the start of the node.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Clock {
+pub struct Clock {
     start: StdInstant,
 }
 
@@ -57,12 +57,12 @@ impl Clock {
     }
 
     /// The monotonic time and the wall-clock time.
-    pub(crate) fn now(self) -> ClockReading {
+    pub fn now(self) -> ClockReading {
         read_together(|| self.monotonic_now(), wall_ms)
     }
 
     /// The monotonic time.
-    pub(crate) fn monotonic_now(self) -> Instant {
+    pub fn monotonic_now(self) -> Instant {
         let nanos = self.start.elapsed().as_nanos();
         Instant::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }

@@ -69,7 +69,7 @@ fn write_metric(out: &mut String, name: &str, kind: &str, help: &str, value: &st
 }
 
 /// Returns this process's user and system CPU time.
-pub(crate) fn cpu_times() -> Option<(Duration, Duration)> {
+pub fn cpu_times() -> Option<(Duration, Duration)> {
     let (user, system) = parse_cpu_ticks(&fs::read_to_string("/proc/self/stat").ok()?)?;
     let time = |ticks| Duration::from_millis(ticks * 1_000 / TICKS_PER_SECOND);
     Some((time(user), time(system)))
@@ -87,7 +87,7 @@ fn parse_idle_ticks(stat: &str) -> Option<u64> {
 }
 
 /// Returns the CPU time that this thread has used.
-pub(crate) fn thread_cpu_time() -> Duration {
+pub fn thread_cpu_time() -> Duration {
     let time = ClockId::CLOCK_THREAD_CPUTIME_ID.now();
     time.map_or_default(Duration::from)
 }
@@ -117,7 +117,7 @@ pub(crate) const fn voluntary_context_switches() -> Option<c_long> {
 }
 
 /// The resident memory of this process, in bytes.
-pub(crate) fn resident_memory() -> Option<usize> {
+pub fn resident_memory() -> Option<usize> {
     parse_resident_bytes(&fs::read_to_string("/proc/self/status").ok()?)
 }
 

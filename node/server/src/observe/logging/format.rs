@@ -2,6 +2,7 @@
 
 use std::fmt::{self, Debug};
 
+use quorate_view::escape::{TRUNCATION_MARK, escape_line};
 use serde_json::Value;
 use tracing::{
     Event, Subscriber,
@@ -17,10 +18,7 @@ use tracing_subscriber::{
     registry::LookupSpan,
 };
 
-use crate::{
-    os::shard_threads::current_shard,
-    view::escape::{TRUNCATION_MARK, escape_line},
-};
+use crate::os::shard_threads::current_shard;
 
 /// The maximum size of a message or a field, after escaping.
 pub(crate) const FIELD_BYTES_MAX: usize = 2_048;
@@ -119,7 +117,7 @@ mod tests {
     use tracing_subscriber::{fmt::layer, prelude::*, registry};
 
     use super::*;
-    use crate::view::escape::needs_escape;
+    use quorate_view::escape::needs_escape;
 
     /// Logs a hostile text in every kind of field, and returns the only line.
     fn log_hostile_text(is_json: bool) -> String {

@@ -10,10 +10,10 @@ use prometheus_client::{
     },
     registry::{Registry, Unit},
 };
+use quorate_view::cluster_health::ClusterHealth;
 use quorate_wire::by_node::ClusterReport;
 
 use super::text_format::{ALL_BUCKETS, encode_registry};
-use crate::view::cluster_health::ClusterHealth;
 
 /// Bounds the cardinality during an outage of a cluster with many buckets.
 const UNAVAILABLE_BUCKET_SERIES_MAX: usize = 200;

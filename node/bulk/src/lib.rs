@@ -1,0 +1,1 @@
+//! Backs up, restores and imports buckets, as a client of the cluster.
