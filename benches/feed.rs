@@ -10,10 +10,11 @@
 )]
 
 use std::{
-    env, fs,
+    env,
     time::{Duration, Instant},
 };
 
+use procfs_core::{FromRead as _, process::Stat};
 use quorate_client::{Client, Profile};
 use tokio::time::sleep;
 
@@ -70,9 +71,8 @@ async fn measure_etcd_watch(address: String) {
 
 /// Returns the CPU time that the process `id` has used so far.
 fn cpu_time(id: &str) -> Duration {
-    let stat = fs::read_to_string(format!("/proc/{id}/stat")).unwrap();
-    let ticks = stat.split(' ').skip(13).take(2);
-    Duration::from_millis(ticks.map(|ticks| 10 * ticks.parse::<u64>().unwrap()).sum())
+    let stat = Stat::from_file(format!("/proc/{id}/stat")).unwrap();
+    Duration::from_millis(10 * (stat.utime + stat.stime))
 }
 
 /// Prints the share of a core that each of the processes in `NODE_PIDS` uses.

@@ -4,7 +4,7 @@
 //! keeps its identity, and a network partition is the same as one of `quorate dev cut`.
 
 use std::{
-    fs, iter,
+    iter,
     net::TcpStream,
     os::unix::process::CommandExt as _,
     path::{Path, PathBuf},
@@ -22,7 +22,7 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    message_and_sync_counts::http_address, system_stats::quorate_binary, terminal::print_note,
+    message_and_sync_counts::DevNodeConfig, system_stats::quorate_binary, terminal::print_note,
     units,
 };
 
@@ -64,11 +64,11 @@ impl FaultSchedule {
 
     /// Fails with the reason if a fault cannot be injected into the cluster in `dir`.
     pub(crate) fn check(&self, dir: &Path) -> Result<(), String> {
-        let config = |number| fs::read_to_string(dir.join(format!("node{number}/node.toml"))).ok();
+        let config = |number| DevNodeConfig::read(&dir.join(format!("node{number}/node.toml")));
         let nodes = (1..=u16::MAX).map_while(config).map(|config| DevNode {
             // The kernel also accepts connections for a paused node.
-            is_running: http_address(&config).is_some_and(|http| TcpStream::connect(http).is_ok()),
-            can_be_cut: config.lines().any(|line| line.starts_with("dev_cut_file")),
+            is_running: TcpStream::connect(config.http).is_ok(),
+            can_be_cut: config.dev_cut_file.is_some(),
         });
         let mut nodes: Vec<_> = nodes.collect();
         if nodes.is_empty() {

@@ -2,13 +2,9 @@
 //!
 //! Both are totals in the nodes' metrics, so they include background work.
 
-use std::{
-    fs,
-    io::{Read as _, Write as _},
-    net::{SocketAddr, TcpStream},
-    path::Path,
-    time::Duration,
-};
+use std::{fs, net::SocketAddr, path::Path, time::Duration};
+
+use serde::Deserialize;
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 const MESSAGES_METRIC: &str = "quorate_peer_messages_sent_total";
@@ -24,15 +20,9 @@ pub(crate) struct TrafficCounters {
 impl TrafficCounters {
     /// Reads the metrics of the node with this `node.toml`. Returns `None` if it does not respond.
     pub(crate) fn scrape_node(config: &Path) -> Option<Self> {
-        let address = http_address(&fs::read_to_string(config).ok()?)?;
-        let mut stream = TcpStream::connect_timeout(&address, TIMEOUT).ok()?;
-        stream.set_read_timeout(Some(TIMEOUT)).ok()?;
-        let request =
-            format!("GET /metrics HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).ok()?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response).ok()?;
-        parse(&response)
+        let request = ureq::get(format!("http://{}/metrics", DevNodeConfig::read(config)?.http));
+        let response = request.config().proxy(None).timeout_global(Some(TIMEOUT)).build().call();
+        parse(&response.ok()?.body_mut().read_to_string().ok()?)
     }
 
     pub(crate) fn plus(self, other: Self) -> Self {
@@ -48,10 +38,17 @@ impl TrafficCounters {
     }
 }
 
-/// Returns the HTTP address in a `node.toml` that `quorate dev` has written.
-pub(crate) fn http_address(config: &str) -> Option<SocketAddr> {
-    let address = config.lines().find_map(|line| line.strip_prefix("http = "))?;
-    address.trim_matches('"').parse().ok()
+/// Settings of a `node.toml` that `quorate dev` has written.
+#[derive(Deserialize)]
+pub(crate) struct DevNodeConfig {
+    pub(crate) http: SocketAddr,
+    pub(crate) dev_cut_file: Option<String>,
+}
+
+impl DevNodeConfig {
+    pub(crate) fn read(path: &Path) -> Option<Self> {
+        toml::from_str(&fs::read_to_string(path).ok()?).ok()
+    }
 }
 
 fn parse(response: &str) -> Option<TrafficCounters> {
@@ -68,9 +65,7 @@ mod tests {
 
     #[test]
     fn message_and_sync_totals_are_parsed_from_metrics() {
-        let response = format!(
-            "HTTP/1.1 200 OK\r\n\r\n{MESSAGES_METRIC}_x 9\n{MESSAGES_METRIC} 40\n{SYNCS_METRIC} 30\n"
-        );
+        let response = format!("{MESSAGES_METRIC}_x 9\n{MESSAGES_METRIC} 40\n{SYNCS_METRIC} 30\n");
         let traffic = parse(&response).unwrap();
         assert_eq!((traffic.messages, traffic.syncs), (40, 30));
         assert_eq!(parse(&format!("{MESSAGES_METRIC} 40\n")), None);

@@ -12,6 +12,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use procfs_core::{
+    CpuInfo, FromRead as _, Meminfo, VmStat,
+    process::{Io, MemoryMaps, Stat, Status},
+};
 use serde_json::{Value, json};
 
 use crate::{
@@ -41,15 +45,13 @@ pub(crate) fn fdatasync_p50(dir: &Path) -> io::Result<Duration> {
 /// Describes the machine: CPU, memory, kernel and load.
 pub(crate) fn environment() -> Value {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let field = |text: &str, name: &str| {
-        let line = text.lines().find(|line| line.starts_with(name))?;
-        Some(line.split_once(':')?.1.trim().to_owned())
-    };
+    let cpus = CpuInfo::from_file("/proc/cpuinfo").ok();
+    let memory = Meminfo::from_file("/proc/meminfo").ok();
     json!({
         "host": read("/proc/sys/kernel/hostname").trim(),
-        "cpu": field(&read("/proc/cpuinfo"), "model name"),
+        "cpu": cpus.as_ref().and_then(|cpus| cpus.model_name(0)),
         "cores": thread::available_parallelism().ok(),
-        "memory": field(&read("/proc/meminfo"), "MemTotal"),
+        "memory": memory.map(|memory| format!("{} kB", memory.mem_total >> 10)),
         "kernel": read("/proc/sys/kernel/osrelease").trim(),
         "load_before": load_average(),
         "version": env!("CARGO_PKG_VERSION"),
@@ -57,9 +59,8 @@ pub(crate) fn environment() -> Value {
 }
 
 pub(crate) fn cores() -> Cores {
-    let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     Cores {
-        installed: info.lines().filter(|line| line.starts_with("processor")).count(),
+        installed: CpuInfo::from_file("/proc/cpuinfo").map_or(0, |cpus| cpus.num_cores()),
         usable: thread::available_parallelism().map_or(1, usize::from),
     }
 }
@@ -91,8 +92,8 @@ impl Device {
     }
 
     fn open(statistics: PathBuf) -> Option<Self> {
-        let maps = fs::read_to_string("/proc/self/smaps").ok()?;
-        let page_bytes = kib_field(&maps, "KernelPageSize:")?;
+        let maps = MemoryMaps::from_file("/proc/self/smaps").ok()?;
+        let page_bytes = *maps.iter().next()?.extension.map.get("KernelPageSize")?;
         let mut device = Self { statistics, page_bytes, totals: DiskWrites::default() };
         device.new_writes().map(|_| device)
     }
@@ -102,8 +103,7 @@ impl Device {
         let device = fs::read_to_string(&self.statistics).ok()?;
         // The seventh field counts written sectors, of 512 bytes on every device.
         let sectors: u64 = device.split_whitespace().nth(6)?.parse().ok()?;
-        let memory = fs::read_to_string("/proc/vmstat").ok()?;
-        let pages: u64 = proc_field(&memory, "nr_written ")?.parse().ok()?;
+        let pages = VmStat::from_file("/proc/vmstat").ok()?.0.get("nr_written")?.cast_unsigned();
         let now = DiskWrites { device_bytes: sectors * 512, cache_bytes: pages * self.page_bytes };
         let before = std::mem::replace(&mut self.totals, now);
         Some(DiskWrites {
@@ -220,11 +220,13 @@ impl WatchedProcess {
             return ProcessUsage::default();
         };
         let ticks = cpu_ticks(&dir).unwrap_or(self.cpu_ticks);
-        let written = written_bytes(&dir).unwrap_or(self.written_bytes);
+        let written = Io::from_file(dir.join("io")).map_or(self.written_bytes, |io| io.write_bytes);
         let more = ticks.saturating_sub(self.cpu_ticks);
         let usage = ProcessUsage {
             cpu: Duration::from_millis(more * 1_000 / TICKS_PER_SECOND),
-            resident_bytes: resident_bytes(&dir),
+            resident_bytes: Status::from_file(dir.join("status"))
+                .ok()
+                .and_then(|status| Some(status.vmrss? << 10)),
             written_bytes: written.saturating_sub(self.written_bytes),
         };
         self.cpu_ticks = ticks;
@@ -240,39 +242,12 @@ pub(crate) fn own_cpu() -> Duration {
 }
 
 fn cpu_ticks(dir: &Path) -> Option<u64> {
-    let stat = fs::read_to_string(dir.join("stat")).ok()?;
-    // Skip the process name, which may contain spaces. After it, user time is the 12th field and
-    // system time the 13th.
-    let (_, rest) = stat.rsplit_once(") ")?;
-    let fields: Vec<&str> = rest.split(' ').collect();
-    let user: u64 = fields.get(11)?.parse().ok()?;
-    let system: u64 = fields.get(12)?.parse().ok()?;
-    Some(user + system)
-}
-
-fn resident_bytes(dir: &Path) -> Option<u64> {
-    let status = fs::read_to_string(dir.join("status")).ok()?;
-    kib_field(&status, "VmRSS:")
-}
-
-fn kib_field(text: &str, name: &str) -> Option<u64> {
-    let kib: u64 = proc_field(text, name)?.trim_end_matches(" kB").parse().ok()?;
-    Some(kib * 1024)
-}
-
-fn written_bytes(dir: &Path) -> Option<u64> {
-    let text = fs::read_to_string(dir.join("io")).ok()?;
-    proc_field(&text, "write_bytes:")?.parse().ok()
-}
-
-fn proc_field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    let found = text.lines().find_map(|line| line.strip_prefix(name));
-    found.map(str::trim)
+    Stat::from_file(dir.join("stat")).ok().map(|stat| stat.utime + stat.stime)
 }
 
 /// Returns true if the process exists and is not a zombie.
 pub(crate) fn is_running(pid: u32) -> bool {
-    resident_bytes(Path::new(&format!("/proc/{pid}"))).is_some()
+    Stat::from_file(format!("/proc/{pid}/stat")).is_ok_and(|stat| stat.state != 'Z')
 }
 
 /// Returns the path of the `quorate` binary in this program's directory, or else the one in `PATH`.

@@ -1,13 +1,13 @@
 //! Prints notes, errors and tables, and catches Ctrl-C.
 
 use std::{
-    fs,
     future::poll_fn,
     io::{self, Write as _},
     task::Poll,
 };
 
 use comfy_table::{CellAlignment, Table, presets::NOTHING};
+use procfs_core::{FromRead as _, process::Status};
 use quorate_wire::ErrorBody;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
@@ -25,10 +25,8 @@ pub(crate) fn shutdown_signal() -> io::Result<impl Future<Output = ()>> {
 }
 
 fn is_ignored(kind: SignalKind) -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok());
-    mask.is_some_and(|mask| mask & (1 << (kind.as_raw_value() - 1)) != 0)
+    let status = Status::from_file("/proc/self/status");
+    status.is_ok_and(|status| status.sigign & (1 << (kind.as_raw_value() - 1)) != 0)
 }
 
 /// Prints a line on stderr. Ignores errors: a run must not fail because nobody reads its progress.
