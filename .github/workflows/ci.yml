@@ -21,6 +21,8 @@ jobs:
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the step `scripts` compares its exemptions with their earlier versions
       - uses: actions/setup-node@v4 # the same version as in the nightly workflow
         with:
           node-version: 26
@@ -28,6 +30,8 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - run: micromamba create --yes --prefix /opt/python --channel conda-forge python=3.15 pip
+      - run: echo /opt/python/bin >>"$GITHUB_PATH"
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
       - run: .ci/run
