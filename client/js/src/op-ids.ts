@@ -105,5 +105,5 @@ function newWriter(): string {
   const writer = randomBytes(8);
   writer[0] = 0x80 | (writer[0]! & 0x0f); // The UUID version.
   writer[2] = 0x80 | (writer[2]! & 0x3f); // The UUID variant.
-  return Array.from(writer, (byte) => hex(byte, 2)).join("") + hex(0, SEQUENCE_DIGITS);
+  return writer.toHex() + hex(0, SEQUENCE_DIGITS);
 }

@@ -1,6 +1,6 @@
 // Translates between JavaScript's values and the URLs and JSON of a node.
 
-import { bytes, fromBase64, hex, latin1 } from "./bytes.js";
+import { bytes, fromBase64, hex } from "./bytes.js";
 import { invalid } from "./errors.js";
 import { decode as decodeJson, isPlain, type JsonObject, sourceTexts } from "./json.js";
 import type { Bucket, BucketSettings, Bytes, Got, Item, Name, Ttl, Written } from "./types.js";
@@ -52,8 +52,8 @@ export function parse(text: string) {
   }
 }
 
-const escape = (given: Bytes) =>
-  latin1(given).replace(/[^\w.~-]/g, (char) => `%${hex(char.charCodeAt(0), 2)}`);
+const escapeByte = (byte: number) => String.fromCharCode(byte).replace(/[^\w.~-]/, `%${hex(byte, 2)}`);
+const escape = (given: Bytes) => Array.from(bytes(given), escapeByte).join("");
 
 export function queryString(query: Query): string {
   const pairs = Object.entries(query).flatMap(([name, value]) =>

@@ -1,7 +1,7 @@
 // A read-only bucket browser: keys, the items of a collection, and the siblings of a key or item.
 
 import { $, button, el, plural, setText } from "./element.js";
-import { base64, conflict, fieldBytes, keepDigits, name, percentEncode, sibling, utf8 } from "./value.js";
+import { conflict, fieldBytes, keepDigits, name, percentEncode, sibling, utf8 } from "./value.js";
 
 const KEYS_PAGE = 50;
 /** A sorted bucket's listing has an entry per item, so it needs larger pages to show enough keys. */
@@ -151,7 +151,7 @@ export class KeyBrowser {
     const inner = pane("value", el("div", { class: "verdict" }, title, where), waiting);
     try {
       // Use a batch, because it returns status 200 even for siblings or a missing key.
-      const get = { op: "get", bucket, key_base64: base64(key), sort_base64: base64(sort) };
+      const get = { op: "get", bucket, key_base64: key.toBase64(), sort_base64: sort.toBase64() };
       const [got] = (await this.view.fetchJson("kv/_batch", { operations: [get] }, keepDigits)).results;
       waiting.replaceWith(...(got.error ? [note(got.error.message, "bad")] : values(got)));
     } catch (error) {

@@ -13,14 +13,13 @@ const ESCAPED_IN_VALUE = /((?:(?![\n\t])[\p{C}\p{Zl}\p{Zp}\p{Default_Ignorable_C
 
 const hex = (number, width = 2) => number.toString(16).padStart(width, "0");
 export const utf8 = (text) => new TextEncoder().encode(text);
-export const base64 = (data) => btoa(String.fromCharCode(...data));
 export const percentEncode = (data) => Array.from(data, (byte) => `%${hex(byte)}`).join("");
 
 /** Returns the bytes of the response field `name` or `name_base64`. Empty if both are absent. */
 export function fieldBytes(json, name) {
   const coded = json[`${name}_base64`];
   if (coded === undefined) return utf8(json[name] ?? "");
-  return Uint8Array.from(atob(coded), (letter) => letter.charCodeAt(0));
+  return Uint8Array.fromBase64(coded);
 }
 
 /** Splits text at the matches of `pattern`, and highlights each match with its characters escaped. */
