@@ -2,8 +2,8 @@
 
 use std::{
     fs::{self, File, OpenOptions},
-    io::{Read as _, Write as _},
-    net::{SocketAddr, TcpListener, TcpStream, UdpSocket},
+    io::Write as _,
+    net::{SocketAddr, TcpListener, UdpSocket},
     os::unix::{fs::OpenOptionsExt as _, process::CommandExt as _},
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -15,6 +15,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use procfs_core::{FromRead as _, process::Stat};
 use quorate_ring::{DEFAULT_SITE_NAME, ShardCount};
 use quorate_server::config::EngineSetting;
 use quorate_view::text_formats::parse_duration;
@@ -24,6 +25,7 @@ use crate::failure::Failure;
 
 /// The maximum time for a node to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum time for a node to stop, before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Environment variables that would override the node's configuration.
@@ -293,22 +295,14 @@ impl DevNode {
     }
 
     fn is_ready(&self) -> bool {
-        let probe = || -> std::io::Result<bool> {
-            let wait = Duration::from_millis(500);
-            let mut stream = TcpStream::connect_timeout(&self.http, wait)?;
-            stream.set_read_timeout(Some(wait))?;
-            let host = self.http;
-            write!(
-                stream,
-                "GET /health/ready HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
-            )?;
-            let mut response = String::new();
-            stream.read_to_string(&mut response)?;
-            // A node removed from the ring counts as started, although it is not ready until a staged join.
-            Ok(response.starts_with("HTTP/1.1 200")
-                || response.contains(ConditionKind::Removed.summary()))
-        };
-        probe().unwrap_or(false)
+        let request = ureq::get(format!("http://{}/health/ready", self.http)).config().proxy(None);
+        let request =
+            request.http_status_as_error(false).timeout_global(Some(PROBE_TIMEOUT)).build();
+        // A node removed from the ring counts as started, although it is not ready until a staged join.
+        let is_removed = |text: String| text.contains(ConditionKind::Removed.summary());
+        request.call().is_ok_and(|mut got| {
+            got.status() == 200 || got.body_mut().read_to_string().is_ok_and(is_removed)
+        })
     }
 
     pub(super) async fn apply_process_action(&self, action: &str) -> Result<(), Failure> {
@@ -371,13 +365,9 @@ impl DevNode {
 
 /// Returns whether the process is gone, or is a zombie without threads.
 fn has_process_exited(pid: u32) -> bool {
-    let Ok(stat) = fs::read_to_string(format!("/proc/{pid}/stat")) else {
-        return true;
-    };
-    let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
     // The process state describes only the main thread. The ports stay open until all threads have ended.
-    let threads = fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
-    matches!(state, Some('Z' | 'X')) && threads <= 1
+    let stat = Stat::from_file(format!("/proc/{pid}/stat")).ok();
+    stat.is_none_or(|stat| matches!(stat.state, 'Z' | 'X') && stat.num_threads <= 1)
 }
 
 /// Sends a signal, such as `KILL`. Succeeds if the process has already exited.

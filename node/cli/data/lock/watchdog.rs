@@ -26,9 +26,10 @@ use nix::{
     time::ClockId,
     unistd::Pid,
 };
+use procfs_core::{FromRead as _, process::Stat};
 use serde::{Deserialize, Serialize};
 
-use super::descendant_processes::{KILL_RETRY_INTERVAL, ProcStat, descendants, kill_descendants};
+use super::descendant_processes::{KILL_RETRY_INTERVAL, descendants, kill_descendants};
 use crate::terminal::signals::exit_code_for_signal;
 
 /// The `argv[0]` that makes this binary run as the watchdog. `pkill quorate` does not match it.
@@ -98,7 +99,7 @@ pub(super) struct Watchdog {
     events: (PipeReader, PipeWriter),
     report: (PipeReader, PipeWriter),
     /// Descendants that predate the watchdog and must not be killed, such as the nodes of `quorate dev`.
-    unrelated_pids: Vec<Pid>,
+    unrelated_pids: Vec<i32>,
 }
 
 impl Watchdog {
@@ -106,16 +107,15 @@ impl Watchdog {
         let events = io::pipe()?;
         let report = io::pipe()?;
         // On a terminal, keep the command in our process group, so that it can read from the terminal.
-        let on_terminal =
-            ProcStat::read_proc_stat(Pid::this()).filter(|this| this.foreground.is_some());
+        let on_terminal = Stat::from_file("/proc/self/stat").ok().filter(|this| this.tpgid > 0);
         let config = WatchdogConfig {
             events: pipe_proc_path(&events.0),
             report: pipe_proc_path(&report.1),
             deadline: Deadline::from_instant(job.held_until),
             grace: job.grace,
-            group: on_terminal.map_or(0, |this| this.group.as_raw()),
+            group: on_terminal.map_or(0, |this| this.pgrp),
         };
-        let unrelated_pids = descendants(&[]).iter().map(|process| process.id).collect();
+        let unrelated_pids = descendants(&[]).iter().map(|process| process.pid).collect();
         prctl::set_child_subreaper(true)?;
         // `/proc/self/exe` works even if an upgrade has replaced the binary.
         let child = Command::new("/proc/self/exe")
@@ -141,8 +141,10 @@ impl Watchdog {
     /// their cleanup on a second Ctrl-C.
     pub(super) fn forward_signal(&mut self, signal: i32) -> io::Result<()> {
         let is_keyboard = matches!(Signal::try_from(signal), Ok(Signal::SIGINT | Signal::SIGQUIT));
-        let this = ProcStat::read_proc_stat(Pid::this());
-        if is_keyboard && this.is_some_and(|this| this.foreground == Some(this.group)) {
+        if is_keyboard
+            && Stat::from_file("/proc/self/stat")
+                .is_ok_and(|this| this.tpgid > 0 && this.tpgid == this.pgrp)
+        {
             return Ok(());
         }
         self.send_event(&WatchdogEvent::Signal(signal))
@@ -269,13 +271,13 @@ fn reap_all_children(command: Pid) -> u8 {
 fn deliver_signal(command: Pid, signal: Signal) {
     let mut targets = descendants(&[]);
     if ![Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT].contains(&signal) {
-        targets.retain(|process| process.id == command);
-    } else if targets.iter().any(|process| process.group == command) {
+        targets.retain(|process| process.pid == command.as_raw());
+    } else if targets.iter().any(|process| process.pgrp == command.as_raw()) {
         // Signalling the group also reaches processes that were forked after the scan of `/proc`.
         let _ = killpg(command, signal);
-        targets.retain(|process| process.group != command);
+        targets.retain(|process| process.pgrp != command.as_raw());
     }
     for process in targets {
-        let _ = kill(process.id, signal);
+        let _ = kill(Pid::from_raw(process.pid), signal);
     }
 }

@@ -4,10 +4,11 @@
 //! is everything after the bucket's slash, including further slashes, or else the parameter `key`. Only the
 //! parameter is safe behind a proxy: nginx decodes a path and resolves `..` in it.
 
-use std::time::Duration;
+use std::{borrow::Cow, time::Duration};
 
 use axum::http::Uri;
 use bytes::Bytes;
+use percent_encoding::percent_decode_str;
 use quorate_view::text_formats::{parse_duration, parse_timeout};
 use quorate_wire::{Name, Sites};
 use serde::de::DeserializeOwned;
@@ -64,21 +65,11 @@ impl KeyPath {
     }
 }
 
-/// Decodes percent-encoding. A `+` remains a plus.
+/// Decodes percent-encoding. A `+` remains a plus. Rejects an invalid escape, which the library would keep.
 fn percent_decode(text: &str) -> Option<Vec<u8>> {
-    let mut bytes = text.bytes();
-    let mut out = Vec::with_capacity(text.len());
-    while let Some(byte) = bytes.next() {
-        if byte == b'%' {
-            let mut digit = || char::from(bytes.next()?).to_digit(16);
-            let high = digit()?;
-            let low = digit()?;
-            out.push(u8::try_from(high * 16 + low).ok()?);
-        } else {
-            out.push(byte);
-        }
-    }
-    Some(out)
+    let bytes = Cow::from(percent_decode_str(text)).into_owned();
+    // Each valid escape shortens the text by two bytes.
+    (bytes.len() + 2 * text.matches('%').count() == text.len()).then_some(bytes)
 }
 
 /// Parses the query parameters. An unknown or repeated parameter is an error.
@@ -158,7 +149,7 @@ mod tests {
 
     #[test]
     fn invalid_percent_escapes_are_rejected() {
-        for path in ["/kv/b/%", "/kv/b/%f", "/kv/b/%zz", "/kv/%ff/k"] {
+        for path in ["/kv/b/%", "/kv/b/%f", "/kv/b/%zz", "/kv/b/%%41", "/kv/%ff/k"] {
             assert!(parse_path(path).is_err(), "{path}");
         }
     }

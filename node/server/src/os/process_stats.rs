@@ -9,6 +9,7 @@ use nix::{
     sys::resource::{Resource, getrlimit, setrlimit},
     time::ClockId,
 };
+use procfs_core::{FromRead as _, process::Stat};
 
 use crate::config::error::ServeError;
 
@@ -70,9 +71,9 @@ fn write_metric(out: &mut String, name: &str, kind: &str, help: &str, value: &st
 
 /// Returns this process's user and system CPU time.
 pub fn cpu_times() -> Option<(Duration, Duration)> {
-    let (user, system) = parse_cpu_ticks(&fs::read_to_string("/proc/self/stat").ok()?)?;
+    let stat = Stat::from_file("/proc/self/stat").ok()?;
     let time = |ticks| Duration::from_millis(ticks * 1_000 / TICKS_PER_SECOND);
-    Some((time(user), time(system)))
+    Some((time(stat.utime), time(stat.stime)))
 }
 
 /// Returns the time that all cores of the machine have been idle, or have waited for a disk.
@@ -90,16 +91,6 @@ fn parse_idle_ticks(stat: &str) -> Option<u64> {
 pub fn thread_cpu_time() -> Duration {
     let time = ClockId::CLOCK_THREAD_CPUTIME_ID.now();
     time.map_or_default(Duration::from)
-}
-
-/// User and system time in ticks. The process name in parentheses may contain anything, so count
-/// fields from its end.
-fn parse_cpu_ticks(stat: &str) -> Option<(u64, u64)> {
-    let (_, rest) = stat.rsplit_once(')')?;
-    let mut fields = rest.split_ascii_whitespace().skip(11);
-    let user = fields.next()?;
-    let system = fields.next()?;
-    Some((user.parse().ok()?, system.parse().ok()?))
 }
 
 /// Returns how often this thread has blocked, if the system counts that. Preemptions are not included.
@@ -121,6 +112,7 @@ pub fn resident_memory() -> Option<usize> {
     parse_resident_bytes(&fs::read_to_string("/proc/self/status").ok()?)
 }
 
+/// `procfs_core` rejects this file under gVisor, which omits some of its fields.
 fn parse_resident_bytes(status: &str) -> Option<usize> {
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kib: usize = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
@@ -132,10 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proc_stat_parsing_handles_parentheses_in_process_name() {
-        let stat = "7 (a) b) S 1 7 7 0 -1 4194304 900 0 0 0 12 30 0 0 20 0";
-        assert_eq!(parse_cpu_ticks(stat), Some((12, 30)));
-        assert_eq!(parse_cpu_ticks(""), None);
+    fn idle_time_and_resident_memory_are_parsed() {
         assert_eq!(parse_idle_ticks("cpu  1 2 3 400 50 6 7\ncpu0 1 2 3 400 50 6 7\n"), Some(450));
         assert_eq!(parse_resident_bytes("Name:\tx\nVmRSS:\t   12 kB\n"), Some(12_288));
     }
