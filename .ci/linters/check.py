@@ -123,8 +123,8 @@ def main() -> None:
             # A type checker also reports on imported files, which may be tests.
             if path in paths and (tool, path) not in exemptions:
                 problems += [f"{tool}: {line}" for line in lines]
-    for tool, path in sorted(unused):
-        problems.append(f"{EXEMPTIONS}: remove `{tool} {path}`, because the file passes or is gone")
+    if not problems:  # after a syntax error, a type checker reports nothing else
+        problems = [f"{EXEMPTIONS}: remove `{tool} {path}`: it passes or is gone" for tool, path in unused]
     sys.exit("\n".join(problems) or None)
 
 
