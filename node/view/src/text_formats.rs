@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytesize::{ByteSize, ParseOptions};
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use jiff::{SpanRelativeTo, civil::DateTime, fmt::friendly::SpanParser};
 use quorate_wire::{JobProgress, error::shorten};
+
+use crate::escape::{escape_bytes, escape_line};
 
 /// The longest time to live, about 6,800 years. RFC 3339 cannot express an expiry after the year 9999.
 const TTL_DAYS_MAX: u64 = 2_500_000;
@@ -111,13 +112,9 @@ pub fn unhex(text: &str) -> Option<Vec<u8>> {
     HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok()
 }
 
-/// Formats a value on one line: as text if it is UTF-8, else as base64 with a prefix.
+/// Formats a value on one line, with the escapes of [`escape_bytes`].
 pub fn format_value(bytes: &[u8]) -> String {
-    match std::str::from_utf8(bytes) {
-        Ok(text) if !text.contains(super::escape::needs_escape) => text.to_owned(),
-        Ok(text) => text.escape_debug().to_string(),
-        Err(_) => format!("base64:{}", STANDARD.encode(bytes)),
-    }
+    escape_line(escape_bytes(bytes), usize::MAX)
 }
 
 /// Accepts `*`, or the origin of a web page as a browser sends it. Any other spelling would never match.
