@@ -2,8 +2,6 @@
 
 use std::{
     fs::{self, File},
-    io::{Read as _, Write as _},
-    net::TcpStream,
     path::PathBuf,
     process::{Child, Stdio},
     sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
@@ -11,7 +9,8 @@ use std::{
 };
 
 use quorate_harness::{
-    CliResult, Ports, copy_dir, print_log_tail, quorate_in, run_in, signal, wait_until, words,
+    CliResult, Ports, copy_dir, http::HttpClient, print_log_tail, quorate_in, run_in, signal,
+    wait_until, words,
 };
 use quorate_server::read_config;
 use tempfile::TempDir;
@@ -110,13 +109,7 @@ impl InitCluster {
     /// Returns each node's HTTP status for a request with this token.
     fn http_statuses(&self, token: &str) -> [u16; 3] {
         [1, 2, 3].map(|number| {
-            let mut stream = TcpStream::connect(self.ports.http(number)).unwrap();
-            let head = "GET /v1/buckets HTTP/1.1\r\nHost: localhost\r\nConnection: close";
-            let request = format!("{head}\r\nAuthorization: Bearer {token}\r\n\r\n");
-            stream.write_all(request.as_bytes()).unwrap();
-            let mut response = String::new();
-            stream.read_to_string(&mut response).unwrap();
-            words(&response)[1].parse().unwrap()
+            HttpClient::at(self.ports.http(number), token).get("/v1/buckets", &[]).status
         })
     }
 }

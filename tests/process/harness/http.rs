@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     io::{BufRead as _, BufReader, Read as _, Write as _},
-    net::TcpStream,
+    net::{SocketAddr, TcpStream},
 };
 
 use serde_json::Value;
@@ -47,7 +47,12 @@ impl HttpResponse {
 impl HttpClient {
     /// Returns a client of this node, with the admin token.
     pub fn new(dev: &DevCluster, number: u16) -> Self {
-        Self { address: dev.ports.http(number).to_string(), token: dev.token() }
+        Self::at(dev.ports.http(number), &dev.token())
+    }
+
+    /// Returns a client of the node at this address.
+    pub fn at(address: SocketAddr, token: &str) -> Self {
+        Self { address: address.to_string(), token: token.to_owned() }
     }
 
     /// Returns a client of the same node with another token.

@@ -1,11 +1,6 @@
 //! Checks that commands report only what they have done, and that their advice works.
 
-use std::{
-    io::{Read as _, Write as _},
-    net::TcpStream,
-};
-
-use quorate_harness::{CliResult, DevCluster, wait_until, words};
+use quorate_harness::{CliResult, DevCluster, http::metrics, wait_until, words};
 
 /// Returns the text output of a command.
 fn stdout_of(dev: &DevCluster, args: &[&str]) -> String {
@@ -32,11 +27,7 @@ fn commit(dev: &DevCluster) -> String {
 }
 
 fn transferred_bytes(dev: &DevCluster, number: u16) -> u64 {
-    let mut http = TcpStream::connect(dev.ports.http(number)).unwrap();
-    let request = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
-    http.write_all(request).unwrap();
-    let mut metrics = String::new();
-    http.read_to_string(&mut metrics).unwrap();
+    let metrics = metrics(dev, number);
     let mut lines = metrics.lines();
     let line = lines.find(|line| line.starts_with("quorate_transfer_bytes_total"));
     line.unwrap().rsplit(' ').next().unwrap().parse().unwrap()

@@ -1,20 +1,12 @@
 //! A member that restarts with a different address.
 
-use std::fs;
-
 use quorate_client::{Client, raw};
 use quorate_harness::{DevCluster, wait_until_async};
 
 /// Changes the port in a node's own configuration. No other file and no list of members changes.
 fn change_port(dev: &DevCluster, number: u16) -> String {
     let address = dev.address(9);
-    let file = dev.path(&format!("node{number}/node.toml"));
-    let text = fs::read_to_string(&file).expect("dev wrote it");
-    let lines = text.lines().map(|line| match line.strip_prefix("listen = ") {
-        Some(_) => format!("listen = \"{address}\"\n"),
-        None => format!("{line}\n"),
-    });
-    fs::write(file, lines.collect::<String>()).expect("it can be changed");
+    dev.set_config(number, "listen", Some(&address));
     address
 }
 
