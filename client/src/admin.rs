@@ -214,8 +214,19 @@ impl Admin {
         )
     }
 
-    /// Changes a grant or a revocation. The reply names the nodes that have not confirmed the change.
+    /// Changes a grant or a revocation. The reply names the nodes that have not confirmed the change. A grant
+    /// without a pattern fails with `invalid_argument` until an upgrade from 0.6.0 is finalized.
     pub async fn change_access(&self, change: AccessChange) -> Result<AccessReply> {
+        // A node of this release rejects it too, but one of 0.6.0 would apply it.
+        if let AccessChange::Grant { user, grant } = &change
+            && *grant == Grant::default()
+            && self.status().await?.cluster_version < ClusterVersion::V5
+        {
+            return Err(Error::invalid_argument(format!(
+                "without a pattern, nodes of 0.6.0 would let {user} reach every bucket; nothing was changed. \
+                 Run `quorate cluster finalize` first, or use `quorate access revoke {user}`"
+            )));
+        }
         let request = AccessRequest::Change(change);
         send_request!(
             self,

@@ -126,19 +126,23 @@ fn revoked_or_expired_token_ends_open_requests_and_streams() {
 }
 
 #[test]
-fn revocation_succeeds_only_once_every_node_has_confirmed() {
+fn revocation_and_grant_succeed_only_once_every_node_has_confirmed() {
     let dev = DevCluster::start();
     dev.wait_until_settled();
     token(&dev, "--name idle");
     dev.node("kill", 3);
-    let revoke = words("access revoke idle");
-    wait_until("the revocation is committed", || {
-        let failed = dev.run_on(1, &revoke);
-        assert_ne!(failed.exit, 0, "{}", failed.json);
-        failed.json.to_string().contains("not yet in force on n3")
-    });
+    let changes = ["access revoke idle", "access grant shop --write shop"].map(words);
+    for change in &changes {
+        wait_until("the change is committed", || {
+            let failed = dev.run_on(1, change);
+            assert_ne!(failed.exit, 0, "{}", failed.json);
+            failed.json.to_string().contains("not yet in force on n3")
+        });
+    }
     dev.node("start", 3);
-    dev.retry(&revoke);
+    for change in &changes {
+        dev.retry(change);
+    }
 }
 
 #[test]

@@ -40,6 +40,7 @@ pub(crate) enum AccessCommand {
     /// Confine a user to these buckets, with any credential. Replaces the user's earlier grant.
     ///
     /// Without a pattern, the user reaches no bucket. A user who has had a grant stays confined for good.
+    /// Succeeds once all nodes have confirmed the grant.
     #[command(after_help = examples(&["access grant shop --write 'shop-*' --read prices"]))]
     Grant {
         /// The name in the user's tokens and certificates.
@@ -222,14 +223,9 @@ impl AccessCommand {
                 let grant = Grant { read: read.clone(), write: write.clone() };
                 let is_upgrading =
                     client.admin().status().await?.cluster_version < ClusterVersion::V5;
-                if is_upgrading && grant == Grant::default() {
-                    return Err(Failure::usage(format!(
-                        "nodes of 0.6.0 would then let {name} reach every bucket; nothing was changed. Run \
-                         `quorate cluster finalize` first, or use `quorate access revoke {name}`"
-                    )));
-                }
                 let change = AccessChange::Grant { user: name.clone(), grant };
                 let reply = client.admin().change_access(change).await?;
+                require_confirmed(&format!("grant to {name}"), &reply.unconfirmed, "stop them")?;
                 let json = json!({ "user": name, "read": read, "write": write });
                 let (read, write) = (comma_list(read), comma_list(write));
                 let mut lines = vec![format!("granted to {name}: write {write}; read {read}")];
@@ -238,7 +234,7 @@ impl AccessCommand {
                         "nodes that still run 0.6.0 confine only scoped credentials".to_owned(),
                     );
                 }
-                print_change(json, lines, &reply.unconfirmed, out)
+                print_change(json, lines, &[], out)
             }
             Self::Revoke { subject, yes } => Box::pin(revoke(client, subject, *yes, out)).await,
             Self::Reinstate { subject, not_leaked } => {
@@ -266,17 +262,23 @@ async fn revoke(
     let mut unconfirmed = reply.map_err(|error| with_advice(error.into()))?.unconfirmed;
     // A node that has been locked out cannot confirm that.
     unconfirmed.retain(|name| Some(name) != node.as_ref());
-    if !unconfirmed.is_empty() {
-        let message = format!(
-            "the revocation of {subject} is committed, but not yet in force on {}. Those nodes apply it \
-             when they reach the cluster again; repeat this command to check. Until then, stop them, or use \
-             revoked_tokens in their node.toml",
-            comma_list(&unconfirmed)
-        );
-        let details = json!({ "unconfirmed": unconfirmed });
-        return Err(Failure { details, ..Failure::new(ErrorCode::UnknownOutcome, message) });
-    }
+    let remedy = "stop them, or use revoked_tokens in their node.toml";
+    require_confirmed(&format!("revocation of {subject}"), &unconfirmed, remedy)?;
     print_change(json!({ "revoked": subject }), vec![format!("revoked {subject}")], &[], out)
+}
+
+/// Fails if some nodes still allow what `change` may have taken away.
+fn require_confirmed(change: &str, unconfirmed: &[String], remedy: &str) -> Result<(), Failure> {
+    if unconfirmed.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "the {change} is committed, but not yet in force on {}. Those nodes apply it when they reach the \
+         cluster again; repeat this command to check. Until then, {remedy}",
+        comma_list(unconfirmed)
+    );
+    let details = json!({ "unconfirmed": unconfirmed });
+    Err(Failure { details, ..Failure::new(ErrorCode::UnknownOutcome, message) })
 }
 
 async fn reinstate(
