@@ -17,9 +17,9 @@ const MESSAGE_OVERHEAD_BYTES: usize = 128;
 pub(super) fn start_receiving(frontend: &Arc<RedisFrontend>) {
     let (arrived, mut waiting) = mpsc::unbounded_channel();
     let pool = BytePool::new(frontend.host.buffers.budget.pubsub_peer_queue_bytes());
-    // A weak reference avoids a cycle between the host and the front end.
+    // A weak reference avoids a cycle between the process and the front end.
     let weak = Arc::downgrade(frontend);
-    frontend.host.set_broadcast_handler(move |from, bytes| {
+    frontend.host.process.set_broadcast_handler(move |from, bytes| {
         let Some(frontend) = weak.upgrade() else {
             return;
         };
@@ -49,5 +49,5 @@ pub(super) fn start_receiving(frontend: &Arc<RedisFrontend>) {
             channels.deliver_locally("", message).await;
         }
     };
-    frontend.tasks.spawn(frontend.stop.clone().run_until_cancelled_owned(delivering));
+    frontend.host.process.spawn_until_stop(delivering);
 }

@@ -48,7 +48,7 @@ fn serving_nodes(frontend: &RedisFrontend) -> Result<Vec<ServingNode>, Reply> {
             is_me: false,
         })
     };
-    let peers = frontend.host.first_shard().peers_serving_redis().into_iter();
+    let peers = frontend.host.process.lead().peers_serving_redis().into_iter();
     let mut nodes: Vec<_> = peers.filter_map(peer).collect();
     let own = &frontend.readiness.address;
     match frontend.readiness.check_can_serve_any_database() {

@@ -164,7 +164,7 @@ impl RedisSession {
             ServerCommand::Ping => self.on_ping(args),
             ServerCommand::Publish(topic) => {
                 self.reject_if_node_starting()?;
-                frontend.channels.publish(&frontend.host.first_shard(), user, topic, args).await
+                frontend.channels.publish(&frontend.host.process, user, topic, args).await
             }
             ServerCommand::PubSub => self.on_pubsub_introspection(args).await,
             ServerCommand::Quit | ServerCommand::Routing => Ok(Reply::OK),

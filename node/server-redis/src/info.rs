@@ -71,7 +71,7 @@ fn server_section(frontend: &RedisFrontend, text: &mut InfoText) {
 
 fn clients_section(frontend: &RedisFrontend, text: &mut InfoText) {
     let (mut connected, mut most) = (0, 0);
-    for shard in frontend.host.serving_shards() {
+    for shard in frontend.host.process.serving_hosts() {
         connected += shard.connections.authenticated_count(PortKind::Redis);
         most += shard.connections.limits.max_for_port(PortKind::Redis);
     }
@@ -91,7 +91,7 @@ fn memory_section(frontend: &RedisFrontend, text: &mut InfoText) {
     // The data is on disk, so memory does not limit it, and no key is ever evicted.
     text.write_field("maxmemory", 0);
     text.write_field("maxmemory_policy", "noeviction");
-    text.write_field("memory_budget", frontend.host.node_budget().total());
+    text.write_field("memory_budget", frontend.host.process.memory_budget().total());
 }
 
 fn persistence_section(frontend: &RedisFrontend, text: &mut InfoText) {

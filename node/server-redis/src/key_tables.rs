@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-use quorate_server::front_end::Host;
+use quorate_server::front_end::Process;
 use quorate_wire::Name;
 
 use super::contended_key_locks::AdvisoryLocks;
@@ -28,15 +28,14 @@ pub(super) struct KeyTable<Job> {
 }
 
 impl<Job> KeyTables<Job> {
-    /// Creates the tables of the node whose first shard is `first`.
-    pub(super) fn new(first: &Arc<Host>) -> Self {
+    pub(super) fn new(process: &Arc<Process>) -> Self {
         let table = |_| {
-            let relay = first.clone();
+            let relay = process.clone();
             let contention =
                 AdvisoryLocks::new(move |broadcast| relay.broadcast(broadcast.encode()));
             KeyTable { submissions: Mutex::default(), contention }
         };
-        Self(first.all_shards().map(table).collect())
+        Self((0..process.shard_count()).map(table).collect())
     }
 
     /// Returns the table of the key with this [hash](super::contended_key_locks::hash_key).

@@ -72,41 +72,42 @@ mod slowlog;
 mod stats;
 mod transaction;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use quorate_server::front_end::{
-    ConnectionHandle, HANDSHAKE_TIMEOUT, PortKind, RedisPort, TLS_HANDSHAKE_BYTE, TransportSecurity,
+    ConnectionHandle, HANDSHAKE_TIMEOUT, Host, PortKind, RedisPort, TLS_HANDSHAKE_BYTE,
+    TransportSecurity,
 };
-use tokio::{
-    net::{TcpListener, TcpStream},
-    time::timeout,
-};
+use tokio::{net::TcpStream, time::timeout};
 
 use self::{connection::serve_connection, shared_state::RedisFrontend};
 
 /// Spawns the tasks that serve the port. Pass this function to [`quorate_server::serve_standalone`].
-pub fn start(port: RedisPort<'_>) {
-    let shards = RedisFrontend::for_each_shard(port.first, &port.settings, port.tasks, port.stop);
-    port.tasks.spawn(serve(shards, port.listener));
+pub fn start(port: RedisPort) {
+    port.process.tasks.clone().spawn(serve(port));
 }
 
-/// Accepts connections until the node stops. `shards` has a front end for each shard, in order.
-async fn serve(shards: Vec<Arc<RedisFrontend>>, listener: TcpListener) {
-    let first = &shards[0];
-    broadcast_receiver::start_receiving(first);
-    let watch = first.readiness.clone().watch_node_state();
-    first.tasks.spawn(first.stop.clone().run_until_cancelled_owned(watch));
+/// Accepts connections until the node stops.
+async fn serve(RedisPort { process, listener, settings }: RedisPort) {
+    let new_frontend = RedisFrontend::factory(&process, settings);
+    let frontends = vec![OnceLock::new(); process.shard_count()];
+    let frontend_of = |host: Arc<Host>| {
+        Arc::clone(frontends[host.shard_index()].get_or_init(|| new_frontend(host)))
+    };
+    let lead = frontend_of(process.lead());
+    broadcast_receiver::start_receiving(&lead);
+    process.spawn_until_stop(lead.readiness.clone().watch_node_state());
     let mut listener = Some(listener);
     loop {
-        let frontend = shards[first.host.shard_for_connection(PortKind::Redis)].clone();
-        let host = frontend.host.clone();
-        let next = first.readiness.accept_unless_drained(&mut listener, &host.connections);
+        let host = process.host_for_connection(PortKind::Redis);
+        let frontend = frontend_of(host.clone());
+        let next = lead.readiness.accept_unless_drained(&mut listener, &host.connections);
         let Some(accepted) = next.await else {
             return;
         };
         let handle = host.connections.register_connection(PortKind::Redis, accepted.1);
-        first.stats.count_connection();
-        host.spawn_connection(&first.tasks, accepted, |stream| async move {
+        lead.stats.count_connection();
+        host.spawn_connection(&process.tasks, accepted, |stream| async move {
             Box::pin(negotiate_tls(&frontend, stream, &handle)).await;
         });
     }

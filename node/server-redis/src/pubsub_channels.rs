@@ -14,7 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_redis::{command::SubscriptionKind, glob::Glob, resp::Reply};
-use quorate_server::front_end::{ByteLease, BytePool, FairSemaphore, Host, MemoryBudget};
+use quorate_server::front_end::{ByteLease, BytePool, FairSemaphore, MemoryBudget, Process};
 use quorate_wire::Limit;
 use tokio::{
     sync::mpsc,
@@ -305,7 +305,7 @@ impl SubscriptionRegistry {
     /// connection keep their order if it awaits each call before the next.
     pub(super) async fn publish(
         &self,
-        host: &Host,
+        process: &Process,
         user: &str,
         topic: SubscriptionKind,
         args: &[Bytes],
@@ -324,7 +324,7 @@ impl SubscriptionRegistry {
             channel: channel.clone(),
             payload: payload.clone(),
         };
-        host.publish_to_peers(Broadcast::Published(message.clone()).encode()).await;
+        process.publish_to_peers(Broadcast::Published(message.clone()).encode()).await;
         Ok(Reply::from_count(self.deliver_locally(user, message).await))
     }
 

@@ -142,7 +142,7 @@ impl Readiness {
             let is_ready = self.check_can_serve_buckets(service, &self.buckets).is_ok();
             if is_ready != was_ready {
                 let offer = self.address.advertised().filter(|_| is_ready);
-                self.host.advertise_address(ClientProtocol::Redis, offer);
+                self.host.process.advertise_address(ClientProtocol::Redis, offer);
             }
             let is_drained = service.stage == LifecycleStage::Drained;
             let has_lost_quorum = was_ready && !is_ready && service.stage == LifecycleStage::Ready;
@@ -157,7 +157,7 @@ impl Readiness {
                 .send_if_modified(|was| std::mem::replace(was, is_drained) != is_drained);
             was_ready = is_ready;
             if is_ready {
-                self.host.service_changed.notified().await;
+                self.host.process.service_changed.notified().await;
             } else {
                 sleep(POLL_INTERVAL).await;
             }

@@ -10,7 +10,7 @@ use std::sync::{
 use quorate_redis::{key_queue::error_reply, resp::Reply};
 use quorate_server::front_end::{
     ALWAYS_GRANTED_LEASE_BYTES, ByteLease, BytePool, FrontendTls, Host, MEMORY_WAIT_TIMEOUT,
-    MultiKeyTransactionPolicy, PipelineOrdering, PlaintextPolicy, PortKind, RedisSettings,
+    MultiKeyTransactionPolicy, PipelineOrdering, PlaintextPolicy, PortKind, Process, RedisSettings,
     count_and_build_overload_error, reserve_with_default_timeout,
 };
 use quorate_wire::Limit;
@@ -64,53 +64,53 @@ pub(crate) struct RedisFrontend {
 }
 
 impl RedisFrontend {
-    /// Returns a front end for each shard of the node whose first shard is `first`.
-    pub(crate) fn for_each_shard(
-        first: &Arc<Host>,
-        settings: &RedisSettings,
-        tasks: &TaskTracker,
-        stop: &CancellationToken,
-    ) -> Vec<Arc<Self>> {
-        let RedisSettings { tls, buckets, seed, address, .. } = settings;
-        let counting = first.clone();
+    /// Returns a function that creates the front end of a shard. All its results share the node's state.
+    pub(crate) fn factory(
+        process: &Arc<Process>,
+        settings: RedisSettings,
+    ) -> impl Fn(Arc<Host>) -> Arc<Self> + use<> {
+        let RedisSettings { tls, buckets, seed, address, plaintext, multi, pipeline, .. } =
+            settings;
+        let (tasks, stop) = (process.tasks.clone(), process.ended.clone());
+        let counting = process.lead();
         let on_limit = move |limit| counting.metrics.count_rejected(limit);
-        let channels = Arc::new(SubscriptionRegistry::new(first.node_budget(), on_limit));
-        let readiness =
-            Readiness::new(first.clone(), buckets.clone(), address.clone(), stop.clone());
-        let stats = Arc::new(Stats::new(*seed));
+        let channels = Arc::new(SubscriptionRegistry::new(process.memory_budget(), on_limit));
+        let readiness = Readiness::new(process.lead(), buckets.clone(), address, stop.clone());
+        let stats = Arc::new(Stats::new(seed));
         let scripts = settings.scripts.then(|| Arc::new(CompiledScripts::new()));
         let wait_queues = Arc::new(WaitQueues::new());
         let cursors = Arc::new(ScanCursors::new());
-        let tables = Arc::new(KeyTables::new(first));
+        let tables = Arc::new(KeyTables::new(process));
         let [slowlog_reset_ms, last_session_id] = [0, 0].map(AtomicU64::new).map(Arc::new);
-        let frontend = |(host, number): (Arc<Host>, u64)| Self {
-            channels: channels.clone(),
-            readiness: Arc::new(readiness.for_shard(host.clone())),
-            stats: stats.clone(),
-            scripts: scripts.clone(),
-            wait_queues: wait_queues.clone(),
-            read_ahead_pool: BytePool::new(host.buffers.budget.redis_pipeline_bytes()),
-            step_permits: Semaphore::new(NODE_KEY_COMMANDS_IN_FLIGHT_MAX),
-            page_pool: host.buffers.responses.sub_pool(KEY_LISTING_POOL_DIVISOR),
-            plaintext: settings.plaintext,
-            multi: settings.multi,
-            pipeline: settings.pipeline,
-            key_queues: Arc::new(KeyQueues::new(
-                host.clone(),
-                tasks.clone(),
-                tables.clone(),
-                buckets.clone(),
-                seed ^ number,
-            )),
-            host,
-            tls: tls.clone(),
-            tasks: tasks.clone(),
-            stop: stop.clone(),
-            cursors: cursors.clone(),
-            slowlog_reset_ms: slowlog_reset_ms.clone(),
-            last_session_id: last_session_id.clone(),
-        };
-        first.all_shards().zip(0..).map(frontend).map(Arc::new).collect()
+        move |host: Arc<Host>| {
+            Arc::new(Self {
+                channels: channels.clone(),
+                readiness: Arc::new(readiness.for_shard(host.clone())),
+                stats: stats.clone(),
+                scripts: scripts.clone(),
+                wait_queues: wait_queues.clone(),
+                read_ahead_pool: BytePool::new(host.buffers.budget.redis_pipeline_bytes()),
+                step_permits: Semaphore::new(NODE_KEY_COMMANDS_IN_FLIGHT_MAX),
+                page_pool: host.buffers.responses.sub_pool(KEY_LISTING_POOL_DIVISOR),
+                plaintext,
+                multi,
+                pipeline,
+                key_queues: Arc::new(KeyQueues::new(
+                    host.clone(),
+                    tasks.clone(),
+                    tables.clone(),
+                    buckets.clone(),
+                    seed ^ host.shard_index() as u64,
+                )),
+                host,
+                tls: tls.clone(),
+                tasks: tasks.clone(),
+                stop: stop.clone(),
+                cursors: cursors.clone(),
+                slowlog_reset_ms: slowlog_reset_ms.clone(),
+                last_session_id: last_session_id.clone(),
+            })
+        }
     }
 
     /// Returns the compiled scripts, or an error if the node runs none.

@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use tokio::{net::TcpListener, sync::watch};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 pub use crate::{
     access::{
@@ -16,6 +15,7 @@ pub use crate::{
     config::{MultiKeyTransactionPolicy, PipelineOrdering, REDIS_DATABASES, files::FrontendTls},
     host::{
         Host,
+        process::Process,
         service_status::{LifecycleStage, ServiceStatus},
         submit_request::PendingResponse,
     },
@@ -43,20 +43,16 @@ pub use crate::{
 };
 
 /// Starts the Redis front end. It is called only if `node.toml` sets `redis`.
-pub type StartRedis = fn(RedisPort<'_>);
+pub type StartRedis = fn(RedisPort);
 
 /// The Redis port of a running node.
-pub struct RedisPort<'a> {
-    /// The first shard, which accepts the connections.
-    pub first: &'a Arc<Host>,
+pub struct RedisPort {
+    /// The node.
+    pub process: Arc<Process>,
     /// The bound socket.
     pub listener: TcpListener,
     /// How to serve it.
     pub settings: RedisSettings,
-    /// The tasks for which a stopping node waits.
-    pub tasks: &'a TaskTracker,
-    /// Cancelled when these tasks must end.
-    pub stop: &'a CancellationToken,
 }
 
 /// The settings of the Redis port.

@@ -1,6 +1,6 @@
 //! Drives the node: passes it every input, and carries out its outputs.
 //!
-//! A `Host` drives one shard; `local_shards` connects the shards of a process.
+//! A `Host` drives one shard. The [`Process`] owns the hosts, and what they share.
 //!
 //! The node is behind one lock, which is the only serial part of a shard. A task that has read bytes from
 //! a connection decodes their frames, takes the lock, and passes them all to the node. It releases the lock
@@ -18,13 +18,13 @@ pub(crate) mod health;
 pub(crate) mod initial_members;
 mod input_batching;
 mod load_reports;
-pub(crate) mod local_shards;
 mod membership;
 pub(crate) mod memory_monitor;
 mod op_ids;
 mod outgoing_frames;
 mod pending_requests;
 mod permission_recheck;
+pub(crate) mod process;
 mod redis_broadcast;
 mod request_inbox;
 pub(crate) mod service_status;
@@ -35,7 +35,7 @@ pub(super) mod submit_request;
 mod user_quotas;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     mem,
     path::PathBuf,
     sync::{
@@ -46,7 +46,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use quorate_client::tls::{Alpn, CertificateExpiry, Credentials, TlsError};
+use quorate_client::tls::{Alpn, Credentials, TlsError};
 use quorate_core::node::Node;
 use quorate_gossip::Instant;
 use quorate_model::storage::{Command, CompactionProgress, Completion};
@@ -61,7 +61,7 @@ use quorate_runtime::{
     },
     message::{Message, Principal, TrafficClass},
 };
-use quorate_wire::{CredentialId, Hello, Request, Response};
+use quorate_wire::{Hello, Request, Response};
 use tokio::{
     sync::{Notify, mpsc, oneshot, watch},
     time::sleep_until,
@@ -71,6 +71,7 @@ use tokio_util::sync::CancellationToken;
 use self::{
     outgoing_frames::OutgoingFrames,
     pending_requests::{PendingRequest, PendingRequests, ResponseRecipient},
+    process::Process,
 };
 use crate::{
     access::{ConnectionRegistry, bearer_token::TokenVerifier},
@@ -91,7 +92,7 @@ use crate::{
     observe::{
         event_log::report_event,
         metrics::{Metrics, buckets::SeriesByBucket},
-        recent_events::{IdToNameLookup, RecentEvents},
+        recent_events::IdToNameLookup,
         traces::Tracer,
     },
     os::{clock::Clock, postponable_timer::reschedule},
@@ -107,18 +108,17 @@ pub struct Host {
     inner: Mutex<HostState>,
     inbox: request_inbox::Inbox,
     next_request_id: AtomicU64,
-    /// Notified when a node that was able to serve clients may have become unable to.
-    pub service_changed: Arc<Notify>,
-    local_shards: local_shards::LocalShards,
+    /// The process of which this is a shard.
+    pub process: Arc<Process>,
+    public: process::PublicState,
     /// A copy of the node's access table that can be read without the lock.
     access: ArcSwap<AccessTable>,
     /// A copy of the configuration epoch that can be read without the lock.
     epoch: AtomicU64,
     /// Notifies tasks that wait outside the state machine when `access` changes.
     pub access_changed: watch::Sender<()>,
-    pub(super) tokens: ArcSwap<TokenVerifier>,
-    /// The setting `revoked_tokens`.
-    pub(super) revoked_tokens: ArcSwap<BTreeSet<CredentialId>>,
+    /// Each shard has its own cache of verified tokens, and so its own lock.
+    tokens: ArcSwap<TokenVerifier>,
     /// Wakes the timer task when the node's next timeout has moved.
     timer_changed: Notify,
     /// Wakes the task that submits the node's pending reads and writes to the store.
@@ -131,7 +131,6 @@ pub struct Host {
     pub metrics: Metrics,
     /// This shard's memory for connections.
     pub buffers: BufferPools,
-    pub(super) recent_events: Arc<RecentEvents>,
     /// `None` unless an OpenTelemetry collector is configured.
     pub(super) tracer: Option<Tracer>,
     pub(super) clients: ConnectedClients,
@@ -144,11 +143,8 @@ pub struct Host {
     pub(super) site: String,
     disk: DiskMonitor,
     dialler: PeerLinkFactory,
-    broadcast_handler: redis_broadcast::BroadcastHandler,
     op_ids: op_ids::WriterIdPool,
-    pub(super) process: split_brain::ProcessIdentity,
-    /// Cancelled when the node has to stop, for example because the store of one of its shards failed.
-    pub(super) failed: CancellationToken,
+    split_brain: split_brain::SplitBrainState,
 }
 
 struct HostState {
@@ -195,51 +191,25 @@ enum OutgoingMessage {
 /// The arguments of `Host::new`.
 pub(super) struct HostDependencies {
     pub(super) node: Node,
-    pub(super) process: split_brain::ProcessIdentity,
-    pub(super) tokens: TokenVerifier,
+    pub(super) process: Arc<Process>,
+    pub(super) split_brain: split_brain::SplitBrainState,
     pub(super) store: StoreHandle,
     pub(super) readers: StoreReaderPools,
     pub(super) dialler: PeerLinkFactory,
-    /// The clock of the process.
-    pub clock: Clock,
-    /// This shard's metrics.
-    pub metrics: Metrics,
-    /// This shard's memory for connections.
-    pub buffers: BufferPools,
-    /// The connections that this shard serves.
-    pub connections: Arc<ConnectionRegistry>,
-    /// The id of the cluster.
-    pub cluster: u128,
+    pub(super) metrics: Metrics,
+    pub(super) buffers: BufferPools,
+    pub(super) connections: Arc<ConnectionRegistry>,
+    pub(super) cluster: u128,
     pub(super) name: String,
     pub(super) site: String,
     pub(super) disk: DiskMonitor,
-    pub(super) failed: CancellationToken,
-    pub service_changed: Arc<Notify>,
-    pub(super) recent_events: Arc<RecentEvents>,
 }
 
-/// The credentials and hello with which this node opens links (outgoing connections) to peers.
+/// The hello with which this node opens links (outgoing connections) to peers.
 pub(super) struct PeerLinkFactory {
-    pub(super) credentials: Mutex<Arc<Credentials>>,
     pub(super) hello: Hello,
     /// Passes each new outgoing peer connection to the task that keeps them connected.
     pub(super) links: mpsc::UnboundedSender<Arc<Link>>,
-}
-
-impl PeerLinkFactory {
-    fn credentials(&self) -> Arc<Credentials> {
-        let credentials = self.credentials.lock();
-        credentials.expect("a panic ends the process").clone()
-    }
-
-    fn create_peer_link(&self, member: &Member, buffers: &BufferPools) -> Result<Link, TlsError> {
-        let name = member.name.clone();
-        let address = member.address.clone();
-        let credentials = self.credentials();
-        let dial = credentials.client_config(Alpn::Peer, Some(&name))?;
-        let cluster = credentials.identity().cluster;
-        Ok(Link::new(name, address, dial, self.hello.clone(), cluster, buffers))
-    }
 }
 
 /// The data directory, its minimum free space in bytes, and the watchdogs that detect a hung disk.
@@ -276,13 +246,11 @@ impl Host {
             epoch: AtomicU64::default(),
             inbox: request_inbox::Inbox::default(),
             next_request_id: AtomicU64::new(1),
-            service_changed: parts.service_changed,
-            local_shards: local_shards::LocalShards::new(
+            public: process::PublicState::new(
                 &parts.name,
                 parts.node.state_view().ring_for_reads(),
             ),
-            tokens: ArcSwap::from_pointee(parts.tokens),
-            revoked_tokens: ArcSwap::default(),
+            tokens: ArcSwap::from_pointee(parts.process.token_verifier()),
             access_changed: watch::Sender::default(),
             op_ids: op_ids::WriterIdPool::default(),
             inner: Mutex::new(HostState {
@@ -311,10 +279,9 @@ impl Host {
             commands_ready: Notify::new(),
             computation_queued: Notify::new(),
             readers: parts.readers,
-            clock: parts.clock,
+            clock: parts.process.clock,
             metrics: parts.metrics,
             buffers: parts.buffers,
-            recent_events: parts.recent_events,
             tracer: Tracer::from_environment(&parts.name),
             clients: ConnectedClients::default(),
             connections: parts.connections,
@@ -324,8 +291,7 @@ impl Host {
             process: parts.process,
             disk: parts.disk,
             dialler: parts.dialler,
-            broadcast_handler: redis_broadcast::BroadcastHandler::new(),
-            failed: parts.failed,
+            split_brain: parts.split_brain,
         };
         host.apply_inputs_and_send_outputs(|_, _| ());
         host
@@ -348,13 +314,13 @@ impl Host {
         let epoch = inner.node.state_view().config().epoch.get();
         if self.epoch.load(Ordering::Relaxed) != epoch {
             self.epoch.store(epoch, Ordering::Release);
-            self.local_shards.publish_ring(inner.node.state_view().ring_for_reads());
+            self.public.publish_ring(inner.node.state_view().ring_for_reads());
         }
         self.process_node_outputs(&mut inner);
         let is_ready = inner.node.state_view().is_ready();
         if mem::replace(&mut inner.was_ready, is_ready) != is_ready {
-            self.local_shards.publish_readiness(is_ready);
-            self.service_changed.notify_one();
+            self.public.publish_readiness(is_ready);
+            self.process.service_changed.notify_one();
         }
         let has_commands = inner.store.has_queued_writes() || inner.reads_in_flight > 0;
         let next = inner.node.poll_timeout();
@@ -522,7 +488,7 @@ impl Host {
                     inner.ring_changed |=
                         matches!(event, Event::RingChanged { .. } | Event::MemberMoved { .. });
                     if matches!(event, Event::RingChanged { .. } | Event::PeerUnreachable { .. }) {
-                        self.service_changed.notify_one();
+                        self.process.service_changed.notify_one();
                     }
                     let name = |node| inner.node.state_view().member_name(node);
                     let is_former_member = |node| inner.node.state_view().is_former_member(node);
@@ -541,16 +507,16 @@ impl Host {
                         bucket: &|bucket| inner.node.state_view().bucket_name(bucket),
                     };
                     let wall_ms = || self.clock.now().wall_ms;
-                    self.recent_events.record(&event, &names, &self.name, wall_ms);
+                    self.process.recent_events.record(&event, &names, &self.name, wall_ms);
                     if let Event::BucketDropped { bucket } = event {
-                        self.recent_events.forget_bucket(&bucket);
+                        self.process.recent_events.forget_bucket(&bucket);
                         inner.bucket_labels.forget_bucket(&bucket);
                     } else if let Event::StoreFailed { reason } = event {
                         inner.failure = Some(ServeError::store_failure(&self.disk.dir, &reason));
-                        self.failed.cancel();
+                        self.process.failed.cancel();
                     } else if let Event::UnreadableConfig { reason } = event {
                         inner.failure = Some(ServeError::UnreadableConfig(reason));
-                        self.failed.cancel();
+                        self.process.failed.cancel();
                     }
                 }
             }
@@ -563,8 +529,11 @@ impl Host {
         if known.is_some_and(|link| link.has_address_of_member(member)) {
             return;
         }
-        match self.dialler.create_peer_link(member, &self.buffers) {
-            Ok(link) => {
+        match self.credentials().client_config(Alpn::Peer, Some(&member.name)) {
+            Ok(dial) => {
+                let (name, address) = (member.name.clone(), member.address.clone());
+                let hello = self.dialler.hello.clone();
+                let link = Link::new(name, address, dial, hello, self.cluster, &self.buffers);
                 link.require_cluster_version(inner.node.state_view().config().version);
                 let link = Arc::new(link);
                 if let Some(old) = inner.links.insert(member.id, link.clone()) {
@@ -580,25 +549,18 @@ impl Host {
         }
     }
 
-    /// Uses these credentials for all new connections to other nodes.
-    pub(super) fn renew_credentials(&self, credentials: Arc<Credentials>) -> Result<(), TlsError> {
-        let inner = self.lock_state();
-        for link in inner.links.values() {
-            link.renew_credentials(|name| credentials.client_config(Alpn::Peer, Some(name)))?;
-        }
-        let mut known = self.dialler.credentials.lock().expect("a panic ends the process");
-        *known = credentials;
-        Ok(())
+    /// Uses the process's present keys for all tokens, and its certificates for new connections to peers.
+    pub(super) fn renew_credentials(&self) -> Result<(), TlsError> {
+        self.tokens.store(Arc::new(self.process.token_verifier()));
+        let credentials = self.credentials();
+        self.lock_state().links.values().try_for_each(|link| {
+            link.renew_credentials(|name| credentials.client_config(Alpn::Peer, Some(name)))
+        })
     }
 
     /// The certificates that new connections use.
     pub(super) fn credentials(&self) -> Arc<Credentials> {
-        self.dialler.credentials()
-    }
-
-    /// When this node's certificates expire.
-    pub(super) fn certificate_expiry(&self) -> CertificateExpiry {
-        self.dialler.credentials().expiry()
+        self.process.credentials.load_full()
     }
 
     /// Runs the timer task: wakes the node's state machine whenever its next timeout is due.
@@ -684,7 +646,7 @@ impl Host {
         // A read or a compaction can fail the store while the node has nothing to commit.
         if let Some(reason) = store.fatal_error() {
             self.lock_state().failure = Some(ServeError::store_failure(&self.disk.dir, &reason));
-            self.failed.cancel();
+            self.process.failed.cancel();
         }
         let statistics = store.statistics();
         self.metrics.engine.update(&statistics);

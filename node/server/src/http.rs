@@ -50,9 +50,10 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{any, get, post, put},
 };
-use quorate_runtime::{cluster::authorization::AccessRight, message::ClientProtocol};
+use quorate_runtime::cluster::authorization::AccessRight;
 use quorate_wire::{ConditionKind, ErrorCode, Limit};
 use tokio::{net::TcpListener, sync::watch};
+use tokio_util::sync::CancellationToken;
 
 pub(super) use self::shared_state::{HttpFrontend, HttpSettings};
 use self::{
@@ -67,6 +68,7 @@ use crate::{
         plaintext_policy::{TLS_ADVICE, TLS_REQUIRED_MESSAGE, TransportSecurity},
     },
     config::files::FrontendTls,
+    host::{Host, process::Process},
     observe::traces,
 };
 
@@ -80,18 +82,20 @@ const DASHBOARD_CSP: &str = "default-src 'none'; script-src 'self'; style-src 's
 /// gets an isolated origin, and can neither run scripts nor fetch resources.
 const STORED_VALUE_CSP: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
 
-/// Accepts connections until the node stops. `shards` has a front end for each shard, in order.
+/// Accepts connections until `stop` is cancelled. `frontend` creates the front end of a shard.
 pub(super) async fn serve(
-    shards: Vec<HttpFrontend>,
+    process: Arc<Process>,
+    frontend: impl Fn(Arc<Host>) -> HttpFrontend + Sync,
     listener: TcpListener,
     tls: watch::Receiver<FrontendTls>,
+    stop: CancellationToken,
 ) {
-    let first = &shards[0];
-    first.host.advertise_address(ClientProtocol::Http, first.settings.address.advertised());
     let rendering = SharedRendering::new();
-    let shards = shards.into_iter().map(Arc::new);
-    server::serve(shards.map(|web| (web.clone(), router(web, rendering.clone()))), listener, tls)
-        .await;
+    let routed = |host| {
+        let web = Arc::new(frontend(host));
+        (web.clone(), router(web, rendering.clone()))
+    };
+    server::serve(&process, routed, listener, tls, stop).await;
 }
 
 fn router(web: Arc<HttpFrontend>, rendering: SharedRendering) -> Router {
@@ -197,7 +201,7 @@ fn not_ready_response(
     web: &HttpFrontend,
     tolerated: Option<ConditionKind>,
 ) -> Option<(StatusCode, String)> {
-    let text = if web.host.serving_shards().all(|shard| shard.is_ready()) {
+    let text = if web.host.process.serving_hosts().all(|shard| shard.is_ready()) {
         let condition = web.host.critical_condition();
         let kind = condition.filter(|found| Some(found.kind) != tolerated)?.kind;
         format!("not ready: {}\n", kind.summary())
@@ -219,7 +223,7 @@ async fn health_ready(
         reject_unused_input::reject_params(request).await?;
     }
     let tolerated = (!must_be_admitted).then_some(ConditionKind::NotAdmitted);
-    let is_rebuilding = web.host.serving_shards().any(|shard| shard.is_rebuilding());
+    let is_rebuilding = web.host.process.serving_hosts().any(|shard| shard.is_rebuilding());
     let (status, text) = match (is_rebuilding, must_be_admitted) {
         (false, _) => (StatusCode::OK, "ready\n"),
         (true, false) => (StatusCode::OK, "ready, rebuilding\n"),
@@ -234,7 +238,7 @@ async fn health_quorum(State(web): HttpState) -> (StatusCode, String) {
     if let Some(rejection) = not_ready_response(&web, None) {
         return rejection;
     }
-    let (members, unreachable) = web.host.member_reachability();
+    let (members, unreachable) = web.host.process.lead().member_reachability();
     let reachable = members - unreachable.len();
     let (status, summary) = if reachable > members / 2 {
         (StatusCode::OK, "quorum")

@@ -20,7 +20,7 @@ use crate::{
     config::{MemberConfig, NodeConfig, error::ServeError},
     host::{
         initial_members::{describe_mismatch, is_current_member, ring_differences},
-        local_shards::shards_in_either_ring,
+        process::shards_in_either_ring,
     },
     quic::join::Joiner,
     simulated_network::partition::PartitionSimulator,

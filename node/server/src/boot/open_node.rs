@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::{tls::Credentials, transport::EndpointKeys};
+use quorate_client::transport::EndpointKeys;
 use quorate_core::node::{META_MEMBERS_KEY, Node, Options, StoredClusterState};
 use quorate_model::{
     limits::Limits,
@@ -43,14 +43,9 @@ use super::{
     open_store, split_brain_recovery,
 };
 use crate::{
-    access::cluster_key::{KeyFile, read_key_file},
-    access::{ConnectionLimits, bearer_token::TokenVerifier},
-    config::{
-        MemberConfig, NodeConfig,
-        error::ServeError,
-        files::{read_credentials, read_quic_endpoint_keys},
-    },
-    host::split_brain::ProcessIdentity,
+    access::ConnectionLimits,
+    config::{MemberConfig, NodeConfig, error::ServeError, files::read_quic_endpoint_keys},
+    host::{process::Process, split_brain::SplitBrainState},
     memory::budget::{MemoryBudget, machine_or_cgroup_memory},
     os::{clock::Clock, process_stats, random::random, shard_threads::spawn_for_shard},
     quic::join::Joiner,
@@ -68,14 +63,12 @@ pub(super) struct BootedShard {
     pub(super) node: Node,
     pub(super) engine: DiskEngine,
     pub(super) budget: MemoryBudget,
-    pub(super) credentials: Arc<Credentials>,
     pub(super) ring: Arc<Ring>,
     /// Asks other members to admit this node.
     pub(super) joiner: Joiner,
-    pub(super) process: ProcessIdentity,
+    pub(super) split_brain: SplitBrainState,
     pub(super) endpoint_keys: EndpointKeys,
     pub(super) connection_limits: ConnectionLimits,
-    pub(super) tokens: TokenVerifier,
     /// Only the first shard keeps this file up to date.
     pub(super) membership_file: Option<MembershipFile>,
 }
@@ -94,11 +87,9 @@ fn choose_engine(config: &NodeConfig) -> Result<EngineKind, ServeError> {
 /// What the shards of a node have in common during its start.
 struct NodeStartup<'a> {
     config: &'a NodeConfig,
-    clock: Clock,
+    process: &'a Process,
     stop: &'a CancellationToken,
     node: Member,
-    credentials: Arc<Credentials>,
-    keys: KeyFile,
     /// The memory and the number of open files of each shard.
     budget: MemoryBudget,
     files: usize,
@@ -123,7 +114,7 @@ struct OpenedShard {
 /// `stop`, see [`open_store::open_or_replace_corrupt`].
 pub(super) fn boot(
     config: &NodeConfig,
-    clock: Clock,
+    process: &Process,
     stop: &CancellationToken,
     stores_opened: impl FnOnce(),
 ) -> Result<Vec<BootedShard>, ServeError> {
@@ -132,12 +123,10 @@ pub(super) fn boot(
         .map_err(|problem| ServeError::invalid_config(&problem))?;
     let files = process_stats::raise_open_file_limit(config.shards)?;
     let startup = NodeStartup {
-        credentials: Arc::new(read_credentials(config)?),
-        keys: read_key_file(&config.tls.cluster_key)?,
         node: config.own_ring_member().map_err(|error| ServeError::invalid_config(&error))?,
         files: usize::try_from(files).unwrap_or(usize::MAX),
         config,
-        clock,
+        process,
         stop,
         budget,
     };
@@ -169,7 +158,12 @@ pub(super) fn boot(
     for mut shard in further {
         let response = shard.join_response.take().unwrap_or_else(|| response.clone());
         let OpenedShard { config, engine, .. } = &mut shard;
-        split_brain_recovery::follow_first_shard(config, engine, &response, clock.now().wall_ms)?;
+        split_brain_recovery::follow_first_shard(
+            config,
+            engine,
+            &response,
+            process.clock.now().wall_ms,
+        )?;
         let cluster = bootstrap::discover_cluster_of_further_shard(config, engine, response)?;
         shards.push(startup.build_shard(shard, cluster)?);
     }
@@ -178,13 +172,13 @@ pub(super) fn boot(
 
 impl NodeStartup<'_> {
     fn cluster_id(&self) -> u128 {
-        self.credentials.identity().cluster
+        self.process.credentials.load().identity().cluster
     }
 
     fn open_shard(&self, shard: Shard) -> Result<OpenedShard, ServeError> {
         let config = self.config.for_shard(shard);
         let mut joiner = Joiner {
-            credentials: self.credentials.clone(),
+            credentials: self.process.credentials.load_full(),
             me: self.node.to_shard(shard).map_err(|error| ServeError::invalid_config(&error))?,
             states_default_weight: config.weight == Some(1),
             listen: config.listen.clone(),
@@ -232,7 +226,7 @@ impl NodeStartup<'_> {
     fn discover_cluster(&self, first: &mut OpenedShard) -> Result<InitialClusterInfo, ServeError> {
         let OpenedShard { config, engine, joiner, membership, join_response, .. } = first;
         split_brain_recovery::fail_if_marked_as_clone(&config.data_dir)?;
-        let now_ms = self.clock.now().wall_ms;
+        let now_ms = self.process.clock.now().wall_ms;
         split_brain_recovery::recover_from_split_brain(config, engine, joiner, now_ms)?;
         split_brain_recovery::recover_from_wrong_members(config, engine, joiner, now_ms)?;
         bootstrap::check_or_record_site(config, engine, &self.node.site)?;
@@ -252,7 +246,7 @@ impl NodeStartup<'_> {
         discovered: InitialClusterInfo,
     ) -> Result<BootedShard, ServeError> {
         let OpenedShard { config, joiner, mut membership, budget, mut engine, report, .. } = opened;
-        let (me, clock, cluster) = (&joiner.me, self.clock, self.cluster_id());
+        let (me, clock, cluster) = (&joiner.me, self.process.clock, self.cluster_id());
         let dir = &config.data_dir;
         let site = bootstrap::check_or_record_site(&config, &engine, &me.site)?;
         let bootstrap_ms = (!discovered.is_stored).then(|| clock.now().wall_ms);
@@ -282,7 +276,8 @@ impl NodeStartup<'_> {
         let kind = engine.reader().engine_kind();
         log_data_dir_open(&me.name, kind, &identity, &ring);
         let known_members = known_members(&config, &engine, me, &discovered.initial_ring)?;
-        let context_key = blake3::derive_key(CONTEXT_MAC_DERIVATION_LABEL, &self.keys.secret);
+        let context_key =
+            blake3::derive_key(CONTEXT_MAC_DERIVATION_LABEL, &self.process.keys.load().secret);
         let options = Options {
             me: me.id,
             initial_ring: Arc::new(discovered.initial_ring),
@@ -310,13 +305,10 @@ impl NodeStartup<'_> {
         node.init_known_members(&known_members);
         node.handle_lost_token_ranges(engine.reader().lost_token_ranges());
         node.update_host_status(HostStatus { engine: Some(kind.name()), ..HostStatus::default() });
-        let process_id = u64::from_le_bytes(random()?);
         Ok(BootedShard {
-            process: ProcessIdentity::new(process_id, me.address.clone(), bootstrap_info),
+            split_brain: SplitBrainState::new(me.address.clone(), bootstrap_info),
             endpoint_keys: read_quic_endpoint_keys(&dir.join("net.keys"))?,
             connection_limits: ConnectionLimits::new(budget, self.files),
-            credentials: self.credentials.clone(),
-            tokens: TokenVerifier::new(self.keys.token_keys.clone()),
             membership_file: is_first.then_some(membership),
             config,
             node,

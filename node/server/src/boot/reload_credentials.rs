@@ -6,32 +6,24 @@
 
 use std::{collections::BTreeSet, fs, path::PathBuf, sync::Arc};
 
-use quinn::Endpoint;
 use quorate_wire::CredentialId;
-use tokio::{
-    signal::unix::{Signal, SignalKind, signal},
-    sync::watch,
-};
-use tokio_util::sync::CancellationToken;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use toml::de::DeTable;
 
+use super::run_shard::{RunningShard, ShardRunner};
 use crate::{
-    access::bearer_token::TokenVerifier,
     access::cluster_key::read_key_file,
     config::{
         error::ServeError,
         files::{ConfigFileError, FrontendTls, read_config, read_credentials},
     },
-    host::Host,
     quic::accept::server_config,
 };
 
 /// Reloads certificates and revoked tokens from the configuration file into the running server.
 pub(super) struct Reloader {
     pub(super) file: PathBuf,
-    /// All shards, in order.
-    pub(super) shards: Vec<(Arc<Host>, Endpoint)>,
-    pub(super) public_tls: watch::Sender<FrontendTls>,
+    pub(super) shards: Arc<ShardRunner>,
 }
 
 /// Why a reload has failed.
@@ -50,12 +42,12 @@ enum ReloadError {
 impl Reloader {
     /// Reloads certificates and revoked tokens at every SIGHUP, until the node stops.
     /// `earlier` holds any SIGHUP that has arrived during startup.
-    pub(super) async fn reload_on_sighup(self, earlier: Option<Signal>, ended: CancellationToken) {
+    pub(super) async fn reload_on_sighup(self, earlier: Option<Signal>) {
         let Ok(mut hangup) = earlier.map_or_else(|| signal(SignalKind::hangup()), Ok) else {
             tracing::warn!("cannot handle SIGHUP: certificates are loaded only at startup");
             return;
         };
-        let this = Arc::new(self);
+        let (ended, this) = (self.shards.process.ended.clone(), Arc::new(self));
         while let Some(Some(())) = ended.run_until_cancelled(hangup.recv()).await {
             let this = this.clone();
             let reloaded = tokio::task::spawn_blocking(move || this.reload()).await;
@@ -74,28 +66,35 @@ impl Reloader {
         // Apply new revocations even if the file is invalid. Only a valid file can lift a revocation.
         let text = fs::read(&self.file).unwrap_or_default();
         let mut revoked = parse_revoked_tokens_leniently(&String::from_utf8_lossy(&text));
-        let first = &self.shards[0].0;
-        revoked.extend(first.revoked_tokens.load().iter());
-        first.set_revoked_tokens(revoked);
+        let process = &self.shards.process;
+        revoked.extend(process.revoked_tokens.load().iter());
+        process.set_revoked_tokens(revoked);
 
         let mut config = read_config(&self.file)?;
         // A reload ignores a changed name.
-        config.name.clone_from(&first.name);
+        config.name.clone_from(&process.name);
         config.validate().map_err(ServeError::from)?;
-        let credentials = Arc::new(read_credentials(&config)?);
-        if credentials.identity().cluster != first.cluster {
+        let credentials = read_credentials(&config)?;
+        if credentials.identity().cluster != process.credentials.load().identity().cluster {
             return Err(ReloadError::OtherCluster);
         }
-        let token_keys = read_key_file(&config.tls.cluster_key)?.token_keys;
-        let server = server_config(&credentials, first.buffers.budget)?;
+        let mut keys = read_key_file(&config.tls.cluster_key)?;
+        // All shards must keep accepting the same causal contexts.
+        keys.secret = process.keys.load().secret;
         let public = FrontendTls::read(&config)?;
-        for (host, endpoint) in &self.shards {
-            host.renew_credentials(credentials.clone())?;
+        let running = self.shards.lock_running();
+        let Some(any) = running.first() else {
+            return Ok(());
+        };
+        let server = server_config(&credentials, any.host.buffers.budget)?;
+        process.credentials.store(Arc::new(credentials));
+        process.keys.store(Arc::new(keys));
+        for RunningShard { host, endpoint, .. } in &*running {
+            host.renew_credentials()?;
             endpoint.set_server_config(Some(server.clone()));
-            host.tokens.store(Arc::new(TokenVerifier::new(token_keys.clone())));
         }
-        self.public_tls.send_replace(public);
-        first.set_revoked_tokens(parse_credential_ids(&config.revoked_tokens));
+        self.shards.tls.send_replace(public);
+        process.set_revoked_tokens(parse_credential_ids(&config.revoked_tokens));
         Ok(())
     }
 }

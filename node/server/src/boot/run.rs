@@ -11,8 +11,9 @@
 //! or the failure of any store, ends the process.
 
 use std::{
+    mem,
     net::{SocketAddr, TcpListener, UdpSocket},
-    sync::Arc,
+    sync::{Arc, Mutex},
     thread,
     time::Duration,
 };
@@ -20,6 +21,7 @@ use std::{
 use futures_util::future::join_all;
 use quorate_client::{transport, transport::close};
 use quorate_ring::Shard;
+use quorate_runtime::message::ClientProtocol;
 use quorate_view::text_formats;
 use tokio::{
     runtime::{Builder, Handle, Runtime},
@@ -33,14 +35,14 @@ use super::{
     dns_cache,
     open_node::{self, BootedShard},
     reload_credentials::{self, Reloader},
-    run_shard::{NodeWideState, RunningShard, ShardComponents},
+    run_shard::{RunningShard, ShardRunner},
     split_brain_recovery,
 };
 use crate::{
     access::PortKind,
     config::{NodeConfig, build_info::UNOPTIMISED_WARNING, error::ServeError, files},
     front_end::{RedisPort, RedisSettings, StartRedis},
-    host::{Host, local_shards::introduce_shards, memory_monitor},
+    host::{memory_monitor::spawn_memory_monitor, process::Process},
     http::{self, HttpFrontend},
     net::{advertised_address::ClientFacingAddress, frames::quic_close_code, listener},
     observe::{logging, traces},
@@ -152,11 +154,11 @@ fn run(
     start_redis: StartRedis,
     sockets: Option<Sockets>,
     stop: &StopHandle,
-    process: StandaloneOrEmbedded,
+    mode: StandaloneOrEmbedded,
 ) -> Result<ExitReason, ServeError> {
     let clock = Clock::start();
     let has_booted = CancellationToken::new();
-    let signals = (process == StandaloneOrEmbedded::Standalone)
+    let signals = (mode == StandaloneOrEmbedded::Standalone)
         .then(|| handle_signals(stop.clone(), has_booted.clone()));
     let (_signal_runtime, hangup) = signals.transpose().map_err(ServeError::Start)?.unzip();
     config.validate()?;
@@ -166,8 +168,9 @@ fn run(
         drop((Sockets::bind_sockets(config)?, bind_further_shards(config)?));
     }
     dns_cache::restore_saved_addresses(&config.data_dir);
-    let booted = open_node::boot(config, clock, &stop.gracefully, || {
-        if process == StandaloneOrEmbedded::Standalone {
+    let process = Arc::new(Process::new(config, clock)?);
+    let booted = open_node::boot(config, &process, &stop.gracefully, || {
+        if mode == StandaloneOrEmbedded::Standalone {
             logging::abort_on_panic();
         }
     });
@@ -182,7 +185,7 @@ fn run(
     let further_sockets = bind_further_shards(config)?;
     let runtimes = config.shard_count().iter().map(|shard| build_runtime(config, shard));
     let runtimes = runtimes.collect::<Result<Vec<_>, _>>().map_err(ServeError::Start)?;
-    let node = Server { config, start_redis, clock, stop, process };
+    let node = Server { config, start_redis, process: &process, stop, mode };
     let handles = runtimes.iter().map(|runtime| runtime.handle().clone());
     let shards = booted.into_iter().zip(handles).collect();
     let serve = Box::pin(node.serve(shards, sockets, further_sockets, hangup));
@@ -201,10 +204,11 @@ fn run(
     };
     // Shutting down a runtime ends the connections that are still open. Dropping it instead would
     // wait for a disk that hangs.
-    let deadline = std::time::Instant::now() + process.close_timeout();
+    let deadline = std::time::Instant::now() + mode.close_timeout();
     for runtime in runtimes {
         runtime.shutdown_timeout(deadline.saturating_duration_since(std::time::Instant::now()));
     }
+    process.drop_hosts();
     let reason = reason?;
     tracing::info!(?reason, "stopped");
     Ok(reason)
@@ -289,13 +293,13 @@ impl HttpTasks {
     }
 }
 
-/// Starts and stops what the shards of a node share.
+/// Starts and stops the shards and the front ends of a process.
 struct Server<'a> {
     config: &'a NodeConfig,
     start_redis: StartRedis,
-    clock: Clock,
+    process: &'a Arc<Process>,
     stop: &'a StopHandle,
-    process: StandaloneOrEmbedded,
+    mode: StandaloneOrEmbedded,
 }
 
 impl Server<'_> {
@@ -307,56 +311,50 @@ impl Server<'_> {
         further_sockets: Vec<UdpSocket>,
         hangup: Option<Signal>,
     ) -> Result<ExitReason, ServeError> {
-        let config = self.config;
+        let Self { config, process, .. } = self;
         let client_address = |listener: &TcpListener| {
             let bound = listener.local_addr().map_err(ServeError::Start)?;
             Ok::<_, ServeError>(ClientFacingAddress::new(bound, &booted[0].0.joiner.me.address))
         };
-        let (public_tls, tls) = watch::channel(files::FrontendTls::read(config)?);
-        let http = client_address(&sockets.http)?;
-        let redis = sockets.redis.as_ref().map(client_address).transpose()?;
-        let shared =
-            NodeWideState::new(self.clock, tls, http, redis, u64::from_le_bytes(random::random()?));
-        let mut components = Vec::new();
+        let runner = Arc::new(ShardRunner {
+            process: process.clone(),
+            tls: watch::Sender::new(files::FrontendTls::read(config)?),
+            http: client_address(&sockets.http)?,
+            redis: sockets.redis.as_ref().map(client_address).transpose()?,
+            running: Mutex::default(),
+        });
+        process
+            .set_revoked_tokens(reload_credentials::parse_credential_ids(&config.revoked_tokens));
         let udp = [sockets.quic].into_iter().chain(further_sockets);
         for ((shard, runtime), socket) in booted.into_iter().zip(udp) {
-            let shared = shared.clone();
-            let built = runtime.spawn(async move { ShardComponents::new(shard, socket, &shared) });
-            components.push(built.await.expect("a panic ends the process")?);
+            let runner = runner.clone();
+            let started = runtime.spawn(async move { runner.start(shard, socket) });
+            started.await.expect("a panic ends the process")?;
         }
-        let hosts: Vec<_> = components.iter().map(|shard| shard.host.clone()).collect();
-        introduce_shards(&hosts);
-        let first = &hosts[0];
-        first.set_revoked_tokens(reload_credentials::parse_credential_ids(&config.revoked_tokens));
         let http_tasks = HttpTasks::default();
-        self.spawn_front_ends(first, sockets.http, sockets.redis, &shared, &http_tasks)?;
-        let shards: Vec<_> =
-            components.into_iter().map(|shard| shard.spawn_tasks(&shared)).collect();
-        let NodeWideState { tasks, ended, .. } = &shared;
-        if self.process == StandaloneOrEmbedded::Standalone {
-            spawn_memory_monitor(first)?;
+        self.spawn_front_ends(sockets.http, sockets.redis, &runner, &http_tasks)?;
+        if self.mode == StandaloneOrEmbedded::Standalone {
+            spawn_memory_monitor(process.clone()).map_err(ServeError::Start)?;
             if let Some(file) = config.file.clone() {
-                let shards =
-                    shards.iter().map(|shard| (shard.host.clone(), shard.endpoint.clone()));
-                let reload =
-                    Reloader { file, shards: shards.collect(), public_tls: public_tls.clone() };
-                tasks.spawn(reload.reload_on_sighup(hangup, ended.clone()));
+                let reload = Reloader { file, shards: runner.clone() };
+                process.tasks.spawn(reload.reload_on_sighup(hangup));
             }
         }
-        let saving = dns_cache::save_on_change(config.data_dir.clone());
-        tasks.spawn(ended.clone().run_until_cancelled_owned(saving));
+        process.spawn_until_stop(dns_cache::save_on_change(config.data_dir.clone()));
+        let http_connections = process.lead().connections.limits.max_for_port(PortKind::Http);
         tracing::info!(
             name = config.name,
-            memory = text_formats::format_size(first.node_budget().total() as u64),
+            memory = text_formats::format_size(process.memory_budget().total() as u64),
             listen = config.listen,
             http = config.http,
-            http_connections = first.connections.limits.max_for_port(PortKind::Http) * hosts.len(),
-            threads = config.threads_per_shard() * hosts.len(),
+            http_connections = http_connections * process.shard_count(),
+            threads = config.threads_per_shard() * process.shard_count(),
             shards = Some(config.shards).filter(|shards| *shards > 1),
             "serving"
         );
-        let (reason, deadline) = await_stop_and_drain(&hosts, self.stop).await;
-        let eviction = hosts.iter().find_map(|host| host.process.eviction_reason());
+        let (reason, deadline) = await_stop_and_drain(process, self.stop).await;
+        let shards = mem::take(&mut *runner.lock_running());
+        let eviction = process.eviction.get().cloned();
         let evicted =
             eviction.map(|why| split_brain_recovery::persist_self_eviction_reason(config, why));
         http_tasks.drain_http_connections(deadline, &self.stop.now).await;
@@ -365,29 +363,28 @@ impl Server<'_> {
         }
         let idle = join_all(shards.iter().map(|shard| shard.endpoint.wait_idle()));
         let _ = timeout(CONNECTION_CLOSE_TIMEOUT, idle).await;
-        ended.cancel();
+        process.ended.cancel();
         let closed = join_all(shards.into_iter().map(|shard| self.close_store(shard))).await;
         let are_closed =
             closed.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter().all(|is| is);
         evicted.map_or(Ok(if are_closed { reason } else { ExitReason::Forced }), Err)
     }
 
-    /// Starts serving the HTTP and Redis ports. The first shard accepts connections, and all shards serve
+    /// Starts serving the HTTP and Redis ports. The current runtime accepts connections, and all shards serve
     /// them.
     fn spawn_front_ends(
         &self,
-        first: &Arc<Host>,
         http: TcpListener,
         redis: Option<TcpListener>,
-        shared: &NodeWideState,
+        shared: &ShardRunner,
         http_tasks: &HttpTasks,
     ) -> Result<(), ServeError> {
-        let config = self.config;
+        let Self { config, process, .. } = *self;
         let listen =
             |listener| tokio::net::TcpListener::from_std(listener).map_err(ServeError::Start);
         if let Some((listener, address)) = redis.zip(shared.redis.clone()) {
             let settings = RedisSettings {
-                tls: shared.tls.clone(),
+                tls: shared.tls.subscribe(),
                 buckets: config.redis_database_buckets(),
                 seed: u64::from_le_bytes(random::random()?),
                 plaintext: config.plaintext.into(),
@@ -396,14 +393,8 @@ impl Server<'_> {
                 scripts: config.redis_scripts,
                 address,
             };
-            let (tasks, stop) = (&shared.tasks, &shared.ended);
-            (self.start_redis)(RedisPort {
-                first,
-                listener: listen(listener)?,
-                settings,
-                tasks,
-                stop,
-            });
+            let (process, listener) = (process.clone(), listen(listener)?);
+            (self.start_redis)(RedisPort { process, listener, settings });
         }
         let settings = http::HttpSettings {
             allowed_hosts: config.http_allowed_hosts.clone(),
@@ -411,11 +402,12 @@ impl Server<'_> {
             plaintext: config.plaintext.into(),
             address: shared.http.clone(),
         };
-        let HttpTasks { tasks, stop } = http_tasks;
+        process.advertise_address(ClientProtocol::Http, shared.http.advertised());
+        let (tasks, stop) = (http_tasks.tasks.clone(), http_tasks.stop.clone());
         let frontend =
-            |host| HttpFrontend::new(host, settings.clone(), tasks.clone(), stop.clone());
-        let shards = first.all_shards().map(frontend).collect();
-        tasks.spawn(http::serve(shards, listen(http)?, shared.tls.clone()));
+            move |host| HttpFrontend::new(host, settings.clone(), tasks.clone(), stop.clone());
+        let (tls, stop) = (shared.tls.subscribe(), http_tasks.stop.clone());
+        http_tasks.tasks.spawn(http::serve(process.clone(), frontend, listen(http)?, tls, stop));
         Ok(())
     }
 
@@ -424,11 +416,11 @@ impl Server<'_> {
     async fn close_store(&self, shard: RunningShard) -> Result<bool, ServeError> {
         let RunningShard { host, data_dir, completing, store_thread, .. } = shard;
         host.close_store();
-        let _ = timeout(self.process.close_timeout(), host.stop_reader_threads()).await;
+        let _ = timeout(self.mode.close_timeout(), host.stop_reader_threads()).await;
         // The completions task ends once the store's thread has flushed and dropped its end of the channel.
         let forced = async {
             self.stop.now.cancelled().await;
-            sleep(self.process.close_timeout()).await;
+            sleep(self.mode.close_timeout()).await;
         };
         let closed = async {
             let _ = completing.await;
@@ -463,46 +455,33 @@ impl Server<'_> {
     }
 }
 
-fn spawn_memory_monitor(first: &Host) -> Result<(), ServeError> {
-    let pools = first.all_shards().flat_map(|host| {
-        [&host.buffers.requests, &host.buffers.responses, &host.buffers.reads].map(Arc::clone)
-    });
-    let connections = first.all_shards().map(|host| host.connections.clone());
-    memory_monitor::spawn_memory_monitor(
-        first.node_budget().total(),
-        pools.collect(),
-        connections.collect(),
-    )
-    .map_err(ServeError::Start)
-}
-
 /// Waits for the stop signal, and then for the requests in progress to complete. Also returns the deadline
 /// for sending their responses.
-async fn await_stop_and_drain(hosts: &[Arc<Host>], stop: &StopHandle) -> (ExitReason, Instant) {
+async fn await_stop_and_drain(process: &Process, stop: &StopHandle) -> (ExitReason, Instant) {
     // Biased: a failed store stops the node immediately.
     tokio::select! {
         biased;
-        () = hosts[0].failed.cancelled() => {
+        () = process.failed.cancelled() => {
             return (ExitReason::Forced, Instant::now() + REQUESTS_TIMEOUT_AFTER_GRACE);
         }
         () = stop.gracefully.cancelled() => {}
     }
-    let grace_ends = hosts.iter().map(|host| host.begin_graceful_stop());
+    let grace_ends = process.hosts().map(|host| host.begin_graceful_stop());
     let rejects_at = grace_ends.max().expect("a node has a shard");
     let deadline =
         (Instant::now() + REQUESTS_TIMEOUT).max(rejects_at + REQUESTS_TIMEOUT_AFTER_GRACE);
-    let reason = drain(hosts, stop, rejects_at, deadline).await;
+    let reason = drain(process, stop, rejects_at, deadline).await;
     (reason, deadline.min(Instant::now() + REQUESTS_TIMEOUT))
 }
 
 /// Serves until `rejects_at`, and then waits until `deadline` for the requests in progress.
 async fn drain(
-    hosts: &[Arc<Host>],
+    process: &Process,
     stop: &StopHandle,
     rejects_at: Instant,
     deadline: Instant,
 ) -> ExitReason {
-    let in_flight = || hosts.iter().map(|host| host.requests_in_flight()).sum::<usize>();
+    let in_flight = || process.hosts().map(|host| host.requests_in_flight()).sum::<usize>();
     tracing::info!(
         in_flight = in_flight(),
         grace_seconds = (rejects_at - Instant::now()).as_secs_f32().ceil(),
@@ -512,7 +491,7 @@ async fn drain(
     // and send their requests elsewhere.
     tokio::select! {
         biased;
-        () = hosts[0].failed.cancelled() => return ExitReason::Forced,
+        () = process.failed.cancelled() => return ExitReason::Forced,
         () = stop.now.cancelled() => return ExitReason::Forced,
         () = sleep_until(rejects_at) => {}
     }
@@ -525,7 +504,7 @@ async fn drain(
     };
     tokio::select! {
         biased;
-        () = hosts[0].failed.cancelled() => ExitReason::Forced,
+        () = process.failed.cancelled() => ExitReason::Forced,
         () = stop.now.cancelled() => ExitReason::Forced,
         drained = timeout_at(deadline, drained) => match drained {
             Ok(()) => ExitReason::Graceful,

@@ -1,14 +1,20 @@
 //! Starts the threads and the tasks of one shard.
 
-use std::{net::UdpSocket, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    net::UdpSocket,
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
 
 use quinn::{Endpoint, Runtime as _};
+use quorate_client::tls::Credentials;
+use quorate_ring::Shard;
 use quorate_wire::Hello;
 use tokio::{
     sync::{Notify, mpsc, watch},
     task::{JoinHandle, spawn_blocking},
 };
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{membership_file::MembershipFile, open_node::BootedShard};
 use crate::{
@@ -19,14 +25,17 @@ use crate::{
         store_thread::{self, StoreJoinHandle, StoreThread},
         watchdog::Watchdog,
     },
-    host::{DiskMonitor, Host, HostDependencies, PeerLinkFactory, health::HealthMonitor},
+    host::{
+        DiskMonitor, Host, HostDependencies, PeerLinkFactory, health::HealthMonitor,
+        process::Process,
+    },
     net::{
         advertised_address::ClientFacingAddress,
         buffer_pools::BufferPools,
         peer_link::{DialPacer, Link},
     },
-    observe::{metrics::Metrics, recent_events::RecentEvents},
-    os::{clock::Clock, postponable_timer::QuicRuntime},
+    observe::metrics::Metrics,
+    os::postponable_timer::QuicRuntime,
     quic::{
         accept::{self, QuicAcceptor},
         duplicate_node_detection::DuplicatePeerDetector,
@@ -37,43 +46,34 @@ use crate::{
 
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What all shards of a node share. Clones refer to the same state.
-#[derive(Clone)]
-pub(super) struct NodeWideState {
-    clock: Clock,
-    pub(super) tls: watch::Receiver<FrontendTls>,
+/// Starts the shards of a process, and keeps what is needed to stop them.
+pub(super) struct ShardRunner {
+    pub(super) process: Arc<Process>,
+    pub(super) tls: watch::Sender<FrontendTls>,
     pub(super) http: ClientFacingAddress,
     pub(super) redis: Option<ClientFacingAddress>,
-    pub(super) tasks: TaskTracker,
-    /// Cancelled to end `tasks`.
-    pub(super) ended: CancellationToken,
-    failed: CancellationToken,
-    service_changed: Arc<Notify>,
-    recent_events: Arc<RecentEvents>,
+    pub(super) running: Mutex<Vec<RunningShard>>,
 }
 
-impl NodeWideState {
-    pub(super) fn new(
-        clock: Clock,
-        tls: watch::Receiver<FrontendTls>,
-        http: ClientFacingAddress,
-        redis: Option<ClientFacingAddress>,
-        run_id: u64,
-    ) -> Self {
-        let (ended, failed, tasks, service_changed) = Default::default();
-        let recent_events = Arc::new(RecentEvents::new(run_id));
-        Self { clock, tls, http, redis, tasks, ended, failed, service_changed, recent_events }
+impl ShardRunner {
+    /// No shard starts while this lock is held, so none misses a reload of the certificates.
+    pub(super) fn lock_running(&self) -> MutexGuard<'_, Vec<RunningShard>> {
+        self.running.lock().expect("a panic ends the process")
     }
 
-    /// Runs `task` on the current runtime until the node stops.
-    fn spawn_until_stop(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.spawn(self.ended.clone().run_until_cancelled_owned(task));
+    /// Must be called on a thread of the shard's runtime.
+    pub(super) fn start(&self, booted: BootedShard, socket: UdpSocket) -> Result<(), ServeError> {
+        let mut running = self.lock_running();
+        let components = ShardComponents::new(booted, socket, &self.process)?;
+        self.process.add_host(components.host.clone());
+        running.push(components.spawn_tasks(self));
+        Ok(())
     }
 }
 
 /// All parts of a shard, before its tasks start.
-pub(super) struct ShardComponents {
-    pub(super) host: Arc<Host>,
+struct ShardComponents {
+    host: Arc<Host>,
     endpoint: Endpoint,
     data_dir: PathBuf,
     links: mpsc::UnboundedReceiver<Arc<Link>>,
@@ -93,7 +93,11 @@ pub(super) struct RunningShard {
     pub(super) store_thread: StoreJoinHandle,
 }
 
-fn build_quic_endpoint(booted: &BootedShard, udp: UdpSocket) -> Result<Endpoint, ServeError> {
+fn build_quic_endpoint(
+    booted: &BootedShard,
+    credentials: &Credentials,
+    udp: UdpSocket,
+) -> Result<Endpoint, ServeError> {
     let config = &booted.config;
     let socket = QuicRuntime.wrap_udp_socket(udp).map_err(ServeError::Start)?;
     let socket = delay::wrap_socket(config, socket);
@@ -103,7 +107,7 @@ fn build_quic_endpoint(booted: &BootedShard, udp: UdpSocket) -> Result<Endpoint,
     };
     Endpoint::new_with_abstract_socket(
         booted.endpoint_keys.endpoint_config(),
-        Some(accept::server_config(&booted.credentials, booted.budget)?),
+        Some(accept::server_config(credentials, booted.budget)?),
         socket,
         Arc::new(QuicRuntime),
     )
@@ -111,21 +115,18 @@ fn build_quic_endpoint(booted: &BootedShard, udp: UdpSocket) -> Result<Endpoint,
 }
 
 impl ShardComponents {
-    /// Must be called on a thread of the shard's runtime.
-    pub(super) fn new(
+    fn new(
         booted: BootedShard,
         socket: UdpSocket,
-        shared: &NodeWideState,
+        process: &Arc<Process>,
     ) -> Result<Self, ServeError> {
-        let endpoint = build_quic_endpoint(&booted, socket)?;
+        let credentials = process.credentials.load_full();
+        let endpoint = build_quic_endpoint(&booted, &credentials, socket)?;
         let (config, me) = (booted.config, &booted.joiner.me);
-        let cluster = booted.credentials.identity().cluster;
+        let cluster = credentials.identity().cluster;
         let (links, new_links) = mpsc::unbounded_channel();
-        let dialler = PeerLinkFactory {
-            hello: Hello::new(cluster, &me.name, booted.ring.epoch().get()),
-            credentials: booted.credentials.into(),
-            links,
-        };
+        let hello = Hello::new(cluster, &me.name, booted.ring.epoch().get());
+        let dialler = PeerLinkFactory { hello, links };
         let metrics = Metrics::new(&config.name, booted.budget.total());
         let durability = config.store_durability();
         let watchdog = Arc::new(Watchdog::default());
@@ -143,12 +144,11 @@ impl ShardComponents {
         let (readers, reads) = StoreReaderPools::new(&buffers.reads, read);
         let host = Arc::new(Host::new(HostDependencies {
             node: booted.node,
-            process: booted.process,
-            tokens: booted.tokens,
+            process: process.clone(),
+            split_brain: booted.split_brain,
             store: commands,
             readers,
             dialler,
-            clock: shared.clock,
             metrics,
             buffers,
             connections: ConnectionRegistry::new(booted.connection_limits),
@@ -162,9 +162,6 @@ impl ShardComponents {
                 watchdog,
                 commit_watchdog,
             },
-            failed: shared.failed.clone(),
-            service_changed: shared.service_changed.clone(),
-            recent_events: shared.recent_events.clone(),
         }));
         Ok(Self {
             host,
@@ -178,12 +175,10 @@ impl ShardComponents {
         })
     }
 
-    /// Starts every task on the shard's runtime.
-    pub(super) fn spawn_tasks(self, shared: &NodeWideState) -> RunningShard {
+    fn spawn_tasks(self, runner: &ShardRunner) -> RunningShard {
         let Self { host, endpoint, data_dir, links, joiner, membership_file, store, reads } = self;
-        let runtime = host.runtime().clone();
-        let _on_shard = runtime.enter();
-        let NodeWideState { tasks, ended, .. } = shared;
+        let process = &runner.process;
+        let Process { tasks, ended, .. } = &**process;
         let acceptor = QuicAcceptor {
             host: host.clone(),
             me: joiner.me.id,
@@ -192,31 +187,27 @@ impl ShardComponents {
             stop: ended.clone(),
         };
         let joiner = Arc::new(joiner);
-        if host.is_first_shard() {
-            shared.spawn_until_stop(joiner.clone().check_initial_members(host.clone()));
+        if host.shard() == Shard::FIRST {
+            process.spawn_until_stop(joiner.clone().check_initial_members(host.clone()));
         }
-        let (dialling, node_wide, from) = (host.clone(), shared.clone(), endpoint.clone());
-        shared.spawn_until_stop(async move {
-            dialling.wait_until_allowed_to_dial().await;
-            node_wide.spawn_until_stop(joiner.clone().resend_join_periodically(dialling.clone()));
-            run_peer_links(dialling, joiner, links, from, node_wide).await;
-        });
+        process.spawn_until_stop(joiner.clone().resend_join_periodically(host.clone()));
+        process.spawn_until_stop(run_peer_links(host.clone(), joiner, links, endpoint.clone()));
         tasks.spawn(acceptor.run_accept_loop(endpoint.clone()));
-        shared.spawn_until_stop(host.clone().run_credential_sweep());
+        process.spawn_until_stop(host.clone().run_credential_sweep());
         let monitor = HealthMonitor {
             host: host.clone(),
-            tls: shared.tls.clone(),
-            http: shared.http.clone(),
-            redis: shared.redis.clone(),
+            tls: runner.tls.subscribe(),
+            http: runner.http.clone(),
+            redis: runner.redis.clone(),
         };
-        shared.spawn_until_stop(monitor.run_health_checks());
-        shared.spawn_until_stop(run_periodic_disk_check(host.clone(), membership_file));
+        process.spawn_until_stop(monitor.run_health_checks());
+        process.spawn_until_stop(run_periodic_disk_check(host.clone(), membership_file));
         let [reading, reporting, submitting, timing, writing] = [(); 5].map(|()| host.clone());
-        shared.spawn_until_stop(async move { reading.forward_read_results(reads).await });
-        shared.spawn_until_stop(async move { reporting.run_load_reporter().await });
-        shared.spawn_until_stop(host.clone().run_inbox());
-        shared.spawn_until_stop(host.clone().run_computations());
-        shared.spawn_until_stop(async move { submitting.submit_store_commands().await });
+        process.spawn_until_stop(async move { reading.forward_read_results(reads).await });
+        process.spawn_until_stop(async move { reporting.run_load_reporter().await });
+        process.spawn_until_stop(host.clone().run_inbox());
+        process.spawn_until_stop(host.clone().run_computations());
+        process.spawn_until_stop(async move { submitting.submit_store_commands().await });
         let ended = ended.clone();
         tasks.spawn(async move { timing.run_node_timer(ended).await });
         let completions = store.completions;
@@ -232,16 +223,15 @@ async fn run_peer_links(
     joiner: Arc<Joiner>,
     mut links: mpsc::UnboundedReceiver<Arc<Link>>,
     endpoint: Endpoint,
-    shared: NodeWideState,
 ) {
-    let pacer = Arc::new(DialPacer::new());
+    let (process, pacer) = (host.process.clone(), Arc::new(DialPacer::new()));
     while let Some(link) = links.recv().await {
         let pacer = pacer.clone();
         let joiner = joiner.clone();
         let endpoint = endpoint.clone();
-        let ended = shared.ended.clone();
+        let ended = process.ended.clone();
         let host = host.clone();
-        shared.tasks.spawn(async move {
+        process.tasks.spawn(async move {
             let make_hello = |name: &str| host.build_peer_hello(name);
             // Biased: stopping comes first.
             tokio::select! {

@@ -9,9 +9,12 @@ use std::{
 
 use quorate_wire::{CredentialId, CredentialUse};
 
-use super::Host;
+use super::{Host, process::Process};
 use crate::{
-    access::user::{AuthMethod, BadCredential, User},
+    access::{
+        bearer_token::TokenVerifier,
+        user::{AuthMethod, BadCredential, User},
+    },
     net::send_queue::SendQueue,
     observe::{audit, logging::AUDIT_LOG_TARGET},
 };
@@ -20,6 +23,22 @@ use crate::{
 const CREDENTIAL_SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum number of credentials that a node reports as in use.
 const REPORTED_CREDENTIALS_MAX: usize = 1_024;
+
+impl Process {
+    pub(super) fn token_verifier(&self) -> TokenVerifier {
+        TokenVerifier::new(self.keys.load().token_keys.clone())
+    }
+
+    /// Replaces this node's local revocation list, which applies in addition to the cluster's.
+    pub(crate) fn set_revoked_tokens(&self, ids: BTreeSet<CredentialId>) {
+        let new = Arc::new(ids);
+        let old = self.revoked_tokens.swap(new.clone());
+        for id in new.symmetric_difference(&old) {
+            let action = if new.contains(id) { "revoke" } else { "reinstate" };
+            tracing::info!(target: AUDIT_LOG_TARGET, credential = id.to_string(), action, "revoked_tokens");
+        }
+    }
+}
 
 impl Host {
     /// Returns the user of a token that is valid now.
@@ -56,7 +75,7 @@ impl Host {
             // Check only the certificate's id, because a revoked user may have the same name as a node.
             AuthMethod::NodeCertificate => access.rules().revoked_credentials.contains(id),
         };
-        if is_revoked || self.revoked_tokens.load().contains(id) {
+        if is_revoked || self.process.revoked_tokens.load().contains(id) {
             return Err(BadCredential::Revoked(user.to_string()));
         }
         Ok(())
@@ -65,18 +84,7 @@ impl Host {
     /// True if the cluster or `revoked_tokens` has revoked this node certificate.
     pub(super) fn is_node_cert_revoked(&self, id: &CredentialId) -> bool {
         self.access_table().rules().revoked_credentials.contains(id)
-            || self.revoked_tokens.load().contains(id)
-    }
-
-    /// Replaces this node's local revocation list, which applies in addition to the cluster's.
-    pub(crate) fn set_revoked_tokens(&self, ids: BTreeSet<CredentialId>) {
-        let new = Arc::new(ids);
-        let old = self.revoked_tokens.load_full();
-        self.all_shards().for_each(|shard| shard.revoked_tokens.store(new.clone()));
-        for id in new.symmetric_difference(&old) {
-            let action = if new.contains(id) { "revoke" } else { "reinstate" };
-            tracing::info!(target: AUDIT_LOG_TARGET, credential = id.to_string(), action, "revoked_tokens");
-        }
+            || self.process.revoked_tokens.load().contains(id)
     }
 
     /// Periodically logs out the users whose credentials are no longer valid. Never returns.

@@ -1,16 +1,13 @@
 //! Samples the node's state for the gauges at each metrics scrape.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_gossip::{Instant, MemberState};
 use quorate_ring::{MemberId, Shard};
 use quorate_view::cluster_health::ClusterHealth;
 use quorate_wire::{NodeState, by_node::ClusterReport};
 
-use super::Host;
+use super::{Host, process::Process};
 use crate::{
     observe::metrics::{
         ClusterGaugeSnapshot, GaugeSnapshot, health::health_metrics_text,
@@ -18,6 +15,22 @@ use crate::{
     },
     os::process_stats,
 };
+
+impl Process {
+    /// Returns the metrics of the process and its shards. A shard that waits to be staged has none.
+    pub(crate) fn metrics_text(&self) -> String {
+        let mut hosts = self.hosts();
+        let active =
+            hosts.next().into_iter().chain(hosts.filter(|it| !it.is_unstaged_or_removed()));
+        let texts = active.map(|host| (host.shard_index(), host.own_metrics_text()));
+        let text = match self.shard_count() {
+            1 => texts.map(|(_, text)| text).collect(),
+            _ => merge_shard_texts(&texts.collect::<Vec<_>>()),
+        };
+        // The final comment lets a script tell that the response is complete.
+        process_stats::metrics_text() + &text + "# EOF\n"
+    }
+}
 
 impl Host {
     /// Updates the gauges that are too expensive to update with every request.
@@ -63,7 +76,7 @@ impl Host {
             replica_pairs: &pairs,
             wall_ms: self.clock.now().wall_ms,
             rtt,
-            certificate_expiry: self.certificate_expiry(),
+            certificate_expiry: self.credentials().expiry(),
         });
     }
 
@@ -90,21 +103,6 @@ impl Host {
         let report = ClusterReport::new(status, Some(&ring));
         let health = ClusterHealth::assess(&report, Some((&ring, buckets.as_slice())), change);
         health_metrics_text(self.node_name(), &report, &health)
-    }
-
-    /// Returns the metrics of the process and its shards. A shard that waits to be staged has none.
-    pub(crate) fn metrics_text(self: &Arc<Self>) -> String {
-        let shards = self.all_shards().enumerate();
-        let active =
-            shards.filter(|(_, shard)| shard.is_first_shard() || !shard.is_unstaged_or_removed());
-        let mut texts: Vec<_> =
-            active.map(|(number, shard)| (number, shard.own_metrics_text())).collect();
-        let text = match self.all_shards().nth(1) {
-            Some(_) => merge_shard_texts(&texts),
-            None => texts.swap_remove(0).1,
-        };
-        // The final comment lets a script tell that the response is complete.
-        process_stats::metrics_text() + &text + "# EOF\n"
     }
 
     fn own_metrics_text(&self) -> String {

@@ -63,7 +63,7 @@ impl HealthMonitor {
         let cores = thread::available_parallelism().map_or(1, usize::from);
         loop {
             let mut observed = self.disk_health_conditions();
-            if self.host.is_first_shard() {
+            if self.host.is_lead() {
                 observed.extend(self.node_certificate_warnings());
                 observed.extend(self.frontend_certificate_warnings());
             }
@@ -75,8 +75,8 @@ impl HealthMonitor {
             });
             log.log_condition_changes(&conditions);
             let critical = conditions.into_iter().find(|condition| condition.critical);
-            self.host.local_shards.critical_condition.store(critical.map(Arc::new));
-            self.host.service_changed.notify_one();
+            self.host.public.critical_condition.store(critical.map(Arc::new));
+            self.host.process.service_changed.notify_one();
             tokio::select! {
                 biased;
                 () = self.host.disk.checked.notified() => {}
@@ -103,11 +103,12 @@ impl HealthMonitor {
             );
             all.push(NodeCondition::warning(ConditionKind::WriteStall, message));
         }
-        self.host.local_shards.used_bytes.store(inner.disk.used_bytes, Ordering::Relaxed);
-        if self.host.is_first_shard() {
-            let shards = self.host.all_shards();
-            let bytes = shards.map(|shard| shard.local_shards.used_bytes.load(Ordering::Relaxed));
-            all.extend(engine_size_warning(name, inner.store.reader().engine_kind(), bytes.sum()));
+        self.host.public.used_bytes.store(inner.disk.used_bytes, Ordering::Relaxed);
+        if self.host.is_lead() {
+            let shards = self.host.process.hosts();
+            let bytes = shards.map(|shard| shard.public.used_bytes.load(Ordering::Relaxed));
+            let engine = inner.store.reader().engine_kind();
+            all.extend(engine_size_warning(self.host.node_name(), engine, bytes.sum()));
         }
         let needed = disk.free_min.saturating_add(inner.disk.compaction_bytes);
         let lacks_space = inner.node.state_view().is_rebuilding()
@@ -152,7 +153,7 @@ impl HealthMonitor {
 
     /// Checks the certificates with which this node connects to its peers.
     fn node_certificate_warnings(&self) -> Vec<NodeCondition> {
-        let name = &self.host.name;
+        let name = self.host.node_name();
         let credentials = self.host.credentials();
         let end = credentials.expiry();
         let own = certificate_expiry_warning(
@@ -209,7 +210,7 @@ impl HealthMonitor {
 
     /// Checks the certificates that HTTPS and Redis clients see.
     fn frontend_certificate_warnings(&self) -> Vec<NodeCondition> {
-        let name = &self.host.name;
+        let name = self.host.node_name();
         let tls = self.tls.borrow();
         let mut all =
             Vec::from_iter(check_frontend_certificate(name, &tls.http_certificate, &self.http));
@@ -300,9 +301,9 @@ impl Host {
     /// Returns a condition under which this node cannot serve clients, if it has one. Conditions of the
     /// host take precedence over the node's membership.
     pub fn critical_condition(self: &Arc<Self>) -> Option<NodeCondition> {
-        self.serving_shards().find_map(|shard| {
+        self.process.serving_hosts().find_map(|shard| {
             if !Arc::ptr_eq(&shard, self) {
-                return shard.local_shards.critical_condition.load().as_deref().cloned();
+                return shard.public.critical_condition.load().as_deref().cloned();
             }
             let all = self.lock_state().node.state_view().health_conditions();
             all.into_iter().find(|condition| condition.critical)

@@ -12,9 +12,8 @@ use std::{
 
 use mimalloc::sys::{mi_option_arena_purge_min_size, mi_option_purge_delay};
 
-use crate::{
-    access::ConnectionRegistry, memory::pool::BytePool, os::process_stats::resident_memory,
-};
+use super::process::Process;
+use crate::os::process_stats::resident_memory;
 
 /// The assumed maximum growth rate of the process, which determines the pause between two checks.
 const ASSUMED_GROWTH_BYTES_PER_MS: usize = 2 << 20;
@@ -38,13 +37,10 @@ const FREE_BYTES_MIN_FOR_HUGE_PAGES: usize = 256 << 20;
 /// Starts a thread that runs until the process ends.
 ///
 /// The thread reacts to growing memory use in three stages. First, the allocator returns freed memory to the
-/// system immediately, which costs page faults. Next, the `pools` admit only one large request or read at a
-/// time. Finally, the numbers of idle HTTP `connections` and of waiters are capped.
-pub(crate) fn spawn_memory_monitor(
-    budget: usize,
-    pools: Vec<Arc<BytePool>>,
-    connections: Vec<Arc<ConnectionRegistry>>,
-) -> io::Result<()> {
+/// system immediately, which costs page faults. Next, the pools admit only one large request or read at a
+/// time. Finally, the numbers of idle HTTP connections and of waiters are capped.
+pub(crate) fn spawn_memory_monitor(process: Arc<Process>) -> io::Result<()> {
+    let budget = process.memory_budget().total();
     let large = budget - (budget / 3).min(1 << 30);
     let critical = budget - (budget / 4).min(512 << 20);
     // The purge delay in milliseconds, and the minimum size in KiB (by default, a whole huge page).
@@ -76,17 +72,22 @@ pub(crate) fn spawn_memory_monitor(
             }
             if bytes > critical {
                 blocked.get_or_insert_with(|| {
-                    let block = |pool: &Arc<BytePool>| {
-                        pool.reserve_without_waiting(pool.max() - LOW_MEMORY_POOL_BYTES)
-                    };
-                    pools.iter().map(block).collect::<Vec<_>>()
+                    let pools = process.hosts().flat_map(|host| {
+                        let buffers = &host.buffers;
+                        [&buffers.requests, &buffers.responses, &buffers.reads].map(Arc::clone)
+                    });
+                    pools
+                        .map(|pool| {
+                            pool.reserve_without_waiting(pool.max() - LOW_MEMORY_POOL_BYTES)
+                        })
+                        .collect::<Vec<_>>()
                 });
             } else {
                 blocked = None;
             }
             let is_short = bytes > budget - budget / 32;
-            for registry in &connections {
-                registry.set_short_of_memory(is_short);
+            for host in process.hosts() {
+                host.connections.set_short_of_memory(is_short);
             }
             let pause = Duration::from_millis(
                 (critical.saturating_sub(bytes) / ASSUMED_GROWTH_BYTES_PER_MS) as u64,

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorate_ring::MemberId;
 use quorate_runtime::message::{Message, TrafficClass};
 
-use super::Host;
+use super::{Host, process::Process};
 use crate::net::peer_link::Link;
 
 /// How long a publisher waits for space in the send queue of a slow peer.
@@ -21,12 +21,37 @@ const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The function that takes the broadcasts of peers. A node without a Redis interface has none.
 pub(super) type BroadcastHandler = OnceLock<Box<dyn Fn(MemberId, Bytes) + Send + Sync>>;
 
-impl Host {
+impl Process {
     /// Registers `receive` for broadcasts from peers. It must not block. Later calls are ignored.
     pub fn set_broadcast_handler(&self, receive: impl Fn(MemberId, Bytes) + Send + Sync + 'static) {
         self.broadcast_handler.get_or_init(|| Box::new(receive));
     }
 
+    /// Sends a small broadcast to all other nodes. It does not wait behind published messages.
+    pub fn broadcast(&self, payload: Bytes) {
+        let (lead, message) = (self.lead(), Message::Redis { note: payload });
+        for (_, link) in lead.links_to_other_nodes() {
+            link.send(TrafficClass::Data, &message, &lead.metrics);
+        }
+    }
+
+    /// Sends a pub/sub message to all other nodes, in order. A slow node applies backpressure to the
+    /// publisher. One that is unreachable, or whose queue stays full, misses messages until it has caught up.
+    pub async fn publish_to_peers(&self, payload: Bytes) {
+        let (lead, message) = (self.lead(), Message::Redis { note: payload });
+        for (peer, link) in lead.links_to_other_nodes() {
+            let max_wait = || {
+                if lead.lock_state().node.state_view().unreachable_members().contains(&peer) {
+                    return Duration::ZERO;
+                }
+                BACKPRESSURE_TIMEOUT
+            };
+            link.send_pubsub_message(&message, max_wait, &lead.metrics).await;
+        }
+    }
+}
+
+impl Host {
     /// Consumes Redis broadcasts and load reports. Returns any other message, for the state machine.
     pub(super) fn consume_broadcast_or_load_report(
         &self,
@@ -43,36 +68,12 @@ impl Host {
         let Message::Redis { note: payload } = message else {
             return Some(message);
         };
-        if let Some(receive) = self.broadcast_handler.get() {
+        if let Some(receive) = self.process.broadcast_handler.get() {
             receive(from, payload);
         }
         None
     }
 
-    /// Sends a small broadcast to all peers. It does not wait behind published messages.
-    pub fn broadcast(&self, payload: Bytes) {
-        let message = Message::Redis { note: payload };
-        for (_, link) in self.links_to_other_nodes() {
-            link.send(TrafficClass::Data, &message, &self.metrics);
-        }
-    }
-
-    /// Sends a pub/sub message to all peers, in order. A slow peer applies backpressure to the publisher. A
-    /// peer that is unreachable, or whose queue stays full, misses messages until it has caught up.
-    pub async fn publish_to_peers(&self, payload: Bytes) {
-        let message = Message::Redis { note: payload };
-        for (peer, link) in self.links_to_other_nodes() {
-            let max_wait = || {
-                if self.lock_state().node.state_view().unreachable_members().contains(&peer) {
-                    return Duration::ZERO;
-                }
-                BACKPRESSURE_TIMEOUT
-            };
-            link.send_pubsub_message(&message, max_wait, &self.metrics).await;
-        }
-    }
-
-    /// Must be called on the first shard.
     fn links_to_other_nodes(&self) -> Vec<(MemberId, Arc<Link>)> {
         let mut links = self.peer_links();
         links.retain(|(_, link)| link.leads_to_first_shard());

@@ -39,12 +39,12 @@ fn unreachable_peers(view: StateView<'_>, shard: Shard) -> impl Iterator<Item = 
 
 impl Host {
     pub fn service_status(&self) -> ServiceStatus {
-        let stages = self.serving_shards().map(|shard| shard.lifecycle_stage());
+        let stages = self.process.serving_hosts().map(|shard| shard.lifecycle_stage());
         let stage = stages.max().unwrap_or(LifecycleStage::Starting);
         let inner = self.lock_state();
         let view = inner.node.state_view();
         let members = view.ring_for_reads().node_count();
-        let reachable = members - unreachable_peers(view, self.local_shards.shard).count();
+        let reachable = members - unreachable_peers(view, self.shard()).count();
         ServiceStatus { stage, members, reachable }
     }
 
@@ -67,14 +67,13 @@ impl Host {
 
     /// Returns the number of nodes among which this node needs a majority, and the names of the unreachable
     /// ones. Only the local site counts if it can operate alone; otherwise all nodes do.
-    pub(crate) fn member_reachability(self: &Arc<Self>) -> (usize, Vec<String>) {
-        let first = self.first_shard();
-        let inner = first.lock_state();
+    pub(crate) fn member_reachability(&self) -> (usize, Vec<String>) {
+        let inner = self.lock_state();
         let view = inner.node.state_view();
         let needed = view.members_for_serving_majority();
         let unreachable =
-            unreachable_peers(view, Shard::FIRST).filter(|node| needed.contains(&node.id));
-        let mut names: Vec<_> = unreachable.map(|node| node.name.clone()).collect();
+            unreachable_peers(view, self.shard()).filter(|node| needed.contains(&node.id));
+        let mut names: Vec<_> = unreachable.map(|node| node.node_name().to_owned()).collect();
         names.sort_unstable();
         (view.ring_for_reads().shards().whole_nodes(needed.len()), names)
     }
@@ -103,7 +102,7 @@ impl Host {
         if self.is_retired(MemberId::from_name(name)) {
             return false;
         }
-        if name == self.name {
+        if name == self.node_name() {
             return !self.is_unstaged_or_removed();
         }
         // An unadmitted node has no link.
@@ -129,7 +128,7 @@ impl Host {
     }
 
     /// Advertises this node's address for `protocol` to its peers. `None` withdraws the address.
-    pub fn advertise_address(&self, protocol: ClientProtocol, address: Option<String>) {
+    pub(super) fn advertise_address(&self, protocol: ClientProtocol, address: Option<String>) {
         self.apply_inputs_and_send_outputs(|inner, now| {
             inner.node.advertise_client_address(now, protocol, address);
         });

@@ -3,11 +3,11 @@
 
 use std::{
     net::SocketAddr,
-    sync::{Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
-use quorate_ring::MemberId;
+use quorate_ring::{MemberId, Shard};
 use quorate_runtime::cluster::{
     double_bootstrap::{EarlierClusterReporterKind, detect_double_bootstrap},
     has_formed,
@@ -23,15 +23,12 @@ const NEW_CLUSTER_AGE_MAX: Duration = Duration::from_mins(10);
 /// How long a claim remains a health condition after it was last made.
 const SPLIT_BRAIN_ALERT_TTL: Duration = Duration::from_mins(1);
 
-/// Identifies this process to peers, and records any reason for evicting it.
-pub(crate) struct ProcessIdentity {
-    /// See [`PeerHello::process`].
-    pub(crate) id: u64,
+/// What a shard needs to tell itself from a clone, and its cluster from an earlier one.
+pub(crate) struct SplitBrainState {
     address: String,
     bootstrap_info: BootstrapInfo,
     /// The time and the witness of the last claim that has not stopped this node.
     last_claim: Mutex<Option<(Instant, String)>>,
-    eviction: OnceLock<SelfEvictionReason>,
 }
 
 /// What a data directory records about the bootstrap of its cluster.
@@ -73,19 +70,9 @@ pub(crate) enum SelfEvictionReason {
     },
 }
 
-impl ProcessIdentity {
-    pub(crate) const fn new(id: u64, address: String, bootstrap_info: BootstrapInfo) -> Self {
-        Self {
-            id,
-            address,
-            bootstrap_info,
-            last_claim: Mutex::new(None),
-            eviction: OnceLock::new(),
-        }
-    }
-
-    pub(crate) fn eviction_reason(&self) -> Option<SelfEvictionReason> {
-        self.eviction.get().cloned()
+impl SplitBrainState {
+    pub(crate) const fn new(address: String, bootstrap_info: BootstrapInfo) -> Self {
+        Self { address, bootstrap_info, last_claim: Mutex::new(None) }
     }
 
     fn is_newly_bootstrapped(&self, now_ms: u64) -> bool {
@@ -109,7 +96,7 @@ impl Host {
         };
         PeerHello {
             process: self.process.id,
-            address: self.process.address.clone(),
+            address: self.split_brain.address.clone(),
             expected_directory: directory(&self.name).and_then(|_| directory(name)),
             process_identity: self.lock_state().node.state_view().gossip_process_id(),
         }
@@ -137,11 +124,11 @@ impl Host {
         // Different names can have the same id.
         let is_initial_member = kind == EarlierClusterReporterKind::InitialMember
             && config.member(id).is_some_and(|member| member.name == name);
-        let is_young = self.process.is_newly_bootstrapped(self.clock.now().wall_ms);
+        let is_young = self.split_brain.is_newly_bootstrapped(self.clock.now().wall_ms);
         let is_alone = config.voters.len() == 1;
         let witness = format!("node {name:?} (certificate {credential}) at {from}");
-        if self.is_first_shard()
-            && !self.process.bootstrap_info.keeps_cluster
+        if self.shard() == Shard::FIRST
+            && !self.split_brain.bootstrap_info.keeps_cluster
             && (is_initial_member || is_young || is_alone)
         {
             self.stop_with_self_eviction(SelfEvictionReason::SecondCluster(EarlierClusterClaim {
@@ -153,14 +140,14 @@ impl Host {
                 ),
             }));
         } else {
-            *self.process.lock_split_brain_report() = Some((Instant::now(), witness));
+            *self.split_brain.lock_split_brain_report() = Some((Instant::now(), witness));
         }
         true
     }
 
     /// Returns a warning while this node keeps serving despite a [`EarlierClusterClaim`].
     pub(super) fn split_brain_health_warning(&self) -> Option<NodeCondition> {
-        let (at, witness) = self.process.lock_split_brain_report().clone()?;
+        let (at, witness) = self.split_brain.lock_split_brain_report().clone()?;
         let message = format!(
             "{witness} claims that {} belongs to an earlier cluster, so two clusters may be \
              accepting writes: stop that node or revoke its certificate, or else back up this \
@@ -187,7 +174,7 @@ impl Host {
 
     pub(super) fn stop_with_self_eviction(&self, eviction: SelfEvictionReason) {
         self.process.eviction.get_or_init(|| eviction);
-        self.failed.cancel();
+        self.process.failed.cancel();
     }
 
     /// False once `peer` has not responded to heartbeats for a few seconds.

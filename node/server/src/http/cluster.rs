@@ -108,7 +108,7 @@ pub(super) async fn get_node_addresses(
     // Hide remote addresses from a plaintext caller, which would expose its token and be rejected.
     let may_leave_host = transport == TransportSecurity::Tls
         || web.settings.plaintext == PlaintextPolicy::FromAnywhere;
-    let members = web.host.first_shard().http_addresses().into_iter();
+    let members = web.host.process.lead().http_addresses().into_iter();
     let nodes = members.filter_map(|(member, advertised)| {
         let http = if member.name == web.host.node_name() {
             web.settings.address.advertised()?

@@ -13,7 +13,7 @@ pub(super) async fn get_recent_load(
     headers: HeaderMap,
 ) -> Result<Json<LoadView>, HttpError> {
     authorize(&web, &headers).await?;
-    let host = web.host.first_shard();
+    let host = web.host.process.lead();
     let now = host.cluster_or_wall_ms() / 1_000;
     let history = host.metrics.load.snapshot_and_subscribe(now);
     Ok(Json(LoadView::new(&history, now, host.node_names())))

@@ -63,7 +63,7 @@ pub(super) async fn get_recent_events(
     headers: HeaderMap,
 ) -> Result<Json<Value>, HttpError> {
     let principal = authorize(&web, &headers).await?;
-    let events = web.host.recent_events.events_after(0).entries.into_iter();
+    let events = web.host.process.recent_events.events_after(0).entries.into_iter();
     let entries: Vec<Value> = events
         .map(|entry| entry.json)
         .filter(|event| may_see_event(&web.host, &principal, event))
@@ -83,7 +83,7 @@ pub(super) async fn stream_events(
         web.host.metrics.count_rejected(Limit::HttpEventStreams);
         return Err(HttpError::overloaded(Limit::HttpEventStreams));
     };
-    let id_prefix = format!("{:016x}-", web.host.recent_events.run_id);
+    let id_prefix = format!("{:016x}-", web.host.process.recent_events.run_id);
     let last = headers.get("last-event-id").filter(|last| !last.is_empty());
     let after = last.and_then(|last| last.to_str().ok()?.strip_prefix(&id_prefix)?.parse().ok());
     let events = EventStream {
@@ -127,10 +127,10 @@ impl EventStream {
                 return KEEP_ALIVE_COMMENT.to_owned();
             }
         } else {
-            self.changes = Some(self.host.recent_events.subscribe());
+            self.changes = Some(self.host.process.recent_events.subscribe());
             text.push_str("retry: 1000\n\n");
         }
-        let later = self.host.recent_events.events_after(self.after.unwrap_or(0));
+        let later = self.host.process.recent_events.events_after(self.after.unwrap_or(0));
         // Writing to a string cannot fail.
         if take(&mut self.has_foreign_id) || (self.after.is_some() && !later.is_complete) {
             let resync = json!({

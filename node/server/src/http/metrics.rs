@@ -82,8 +82,8 @@ pub(super) async fn get_metrics(
     Extension(transport): Extension<TransportSecurity>,
     headers: HeaderMap,
 ) -> Result<impl IntoResponse, HttpError> {
-    let host = web.host.clone();
-    let texts = rendering.fresh_text(move || host.metrics_text()).await;
+    let process = web.host.process.clone();
+    let texts = rendering.fresh_text(move || process.metrics_text()).await;
     let texts = texts.ok_or_else(HttpError::node_stopping)?;
     let may_read_all = transport != TransportSecurity::UntrustedPlaintext
         && web.authenticate(&headers).is_ok_and(|user| {

@@ -3,7 +3,13 @@
 //! A connection is closed if it sends nothing, sends too slowly, or does not read its response. The registry
 //! decides who is evicted if there are too many.
 
-use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    io,
+    net::SocketAddr,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use axum::Router;
 use hyper::{
@@ -26,7 +32,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
-use tokio_util::either::Either;
+use tokio_util::{either::Either, sync::CancellationToken};
 
 use super::{
     graceful_close::{LATE_REQUEST_GRACE, close},
@@ -37,6 +43,7 @@ use super::{
 use crate::{
     access::{ConnectionHandle, PortKind, plaintext_policy::TransportSecurity},
     config::files::FrontendTls,
+    host::{Host, process::Process},
     memory::pool::FairSemaphore,
     net::listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_BYTE, accept},
 };
@@ -67,26 +74,30 @@ struct HttpServer {
     start_permits: FairSemaphore,
 }
 
-/// Accepts connections until the node stops.
+/// Accepts connections until `stop` is cancelled. `frontend` is called at most once for each shard.
 pub(super) async fn serve(
-    shards: impl Iterator<Item = (Arc<HttpFrontend>, Router)>,
+    process: &Process,
+    frontend: impl Fn(Arc<Host>) -> (Arc<HttpFrontend>, Router) + Sync,
     listener: TcpListener,
     tls: watch::Receiver<FrontendTls>,
+    stop: CancellationToken,
 ) {
-    let server = |(web, router)| HttpServer {
-        web,
-        router: TowerToHyperService::new(router),
-        tls: tls.clone(),
-        start_permits: FairSemaphore::new(REQUEST_STARTS_PER_YIELD_MAX),
+    let new_server = |(web, router)| {
+        Arc::new(HttpServer {
+            web,
+            router: TowerToHyperService::new(router),
+            tls: tls.clone(),
+            start_permits: FairSemaphore::new(REQUEST_STARTS_PER_YIELD_MAX),
+        })
     };
-    let servers: Vec<_> = shards.map(server).map(Arc::new).collect();
-    let first = &servers[0].web;
+    let servers = vec![OnceLock::new(); process.shard_count()];
     let accept_one = || async {
-        let server = &servers[first.host.shard_for_connection(PortKind::Http)];
-        let accepted = accept(&listener, &server.web.host.connections, PortKind::Http).await;
-        server.spawn_connection(accepted);
+        let host = process.host_for_connection(PortKind::Http);
+        let server: &Arc<HttpServer> =
+            servers[host.shard_index()].get_or_init(|| new_server(frontend(host.clone())));
+        server.spawn_connection(accept(&listener, &host.connections, PortKind::Http).await);
     };
-    while first.stop.run_until_cancelled(accept_one()).await.is_some() {}
+    while stop.run_until_cancelled(accept_one()).await.is_some() {}
     // The clients in the backlog have sent their requests. Closing the listener would reset them.
     let backlog = async { while timeout(Duration::from_millis(1), accept_one()).await.is_ok() {} };
     let _ = timeout(ACCEPT_BACKLOG_DRAIN_TIMEOUT, backlog).await;

@@ -23,7 +23,7 @@ use quorate_client::{
         close, connect,
     },
 };
-use quorate_ring::{Member, MemberId, RingEpoch};
+use quorate_ring::{Member, MemberId, RingEpoch, Shard};
 use quorate_runtime::{
     cluster::pending_members::{JoinResponse, MemberRecord},
     message::wire::kind,
@@ -356,7 +356,7 @@ impl Joiner {
     ///   shards of one node, would otherwise stop looking for the rest.
     pub(crate) async fn resend_join_periodically(self: Arc<Self>, host: Arc<Host>) {
         // A further shard starts without a request of its own, and cannot be staged before it has sent one.
-        let mut is_known = host.is_first_shard() || host.epoch_if_member().is_some();
+        let mut is_known = host.shard() == Shard::FIRST || host.epoch_if_member().is_some();
         let mut first_pauses = (1..).map(|attempt: u32| JOIN_RETRY_INTERVAL * attempt / 2);
         for address in self.seed_addresses.iter().cycle() {
             let pause = first_pauses.next().filter(|_| !is_known).unwrap_or(JOIN_RESEND_INTERVAL);
