@@ -24,8 +24,7 @@ pub(crate) fn layer_violations(source: &Path, parent: &[&str], layers: &[&str]) 
     let depth = parent.len();
     let is_inside = |module: &Module| module.len() > depth && module[..depth] == *parent;
     let height = |module: &Module| {
-        let found =
-            layers.iter().position(|layer| layer.split('+').any(|name| name == module[depth]));
+        let found = layers.iter().position(|layer| *layer == module[depth]);
         found.unwrap_or_else(|| panic!("{} is in no layer", module.join("/")))
     };
     let mut found = Vec::new();

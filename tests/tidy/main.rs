@@ -77,15 +77,20 @@ const LAYERS: &[(&str, &[&str], &str)] = &[
     (
         "node/runtime/src",
         &[],
-        "message replica effect cluster background_throttle long_poll_permits progress_meter resend_timer \
-         request_origin operation_inputs read_repair context scatter_gather derived_tables operation_table \
-         poll_nodes fixtures",
+        "message local_copies replica effect cluster background_throttle long_poll_permits progress_meter \
+         resend_timer request_origin operation_inputs read_repair context scatter_gather derived_tables \
+         operation_table poll_nodes fixtures",
+    ),
+    (
+        "node/dynamo/src",
+        &[],
+        "interface replica_side get put hinted_handoff anti_entropy retry_watermark",
     ),
     (
         "node/core/src",
         &[],
-        "strong write_batch admin+dispatch+feeds+queries corrupt_record_recovery gc expiry data_directory \
-         agreement+ring_changes node",
+        "strong write_batch read queries feeds page_server admin dispatch gc expiry agreement ring_changes \
+         recovery node",
     ),
     (
         "node/server/src",
@@ -203,6 +208,20 @@ fn only_output_module_and_log_write_to_standard_streams() {
             && let Some(call) = calls.find(|call| text.replace("use_stderr", "").contains(call))
         {
             problems.push(format!("{path} calls {call}"));
+        }
+    }
+    assert_no_problems(&problems);
+}
+
+/// `LocalCopies` is in a lower crate than its owner, so no visibility can express this.
+#[test]
+fn only_recovery_changes_state_of_local_copies() {
+    let calls = [".copies_mut(", "::copies_mut", ".replace_identity("];
+    let mut problems = Vec::new();
+    for SourceFile { path, text } in sources() {
+        let is_exempt = path.starts_with("node/core/src/recovery/") || path.contains("tests");
+        if let Some(call) = calls.iter().find(|call| !is_exempt && text.contains(**call)) {
+            problems.push(format!("{path} has `{call}`, which belongs in node/core/src/recovery"));
         }
     }
     assert_no_problems(&problems);
