@@ -10,3 +10,4 @@ mod reload_credentials;
 pub(crate) mod run;
 mod run_shard;
 mod split_brain_recovery;
+mod waiting_shards;

@@ -212,8 +212,8 @@ fn not_ready_response(
 }
 
 /// `/health/ready`. A node that waits to be staged counts as ready, although it cannot serve clients. Load
-/// balancers exclude it by adding `?admitted`. That also excludes a rebuilding node, which serves no reads
-/// as a replica: Kubernetes would otherwise consider it safe to stop a second replica.
+/// balancers exclude it by adding `?admitted`. That also excludes a node that is rebuilding or lacks a shard,
+/// and so is no complete replica: Kubernetes would otherwise consider it safe to stop a second one.
 async fn health_ready(
     State(web): HttpState,
     request: Request,
@@ -223,13 +223,19 @@ async fn health_ready(
         reject_unused_input::reject_params(request).await?;
     }
     let tolerated = (!must_be_admitted).then_some(ConditionKind::NotAdmitted);
-    let is_rebuilding = web.host.process.serving_hosts().any(|shard| shard.is_rebuilding());
-    let (status, text) = match (is_rebuilding, must_be_admitted) {
-        (false, _) => (StatusCode::OK, "ready\n"),
-        (true, false) => (StatusCode::OK, "ready, rebuilding\n"),
-        (true, true) => (StatusCode::SERVICE_UNAVAILABLE, "not ready: rebuilding\n"),
+    let process = &web.host.process;
+    let limitation = if process.lacks_shard() {
+        Some("waiting for a shard")
+    } else {
+        process.serving_hosts().any(|shard| shard.is_rebuilding()).then_some("rebuilding")
     };
-    Ok(not_ready_response(&web, tolerated).unwrap_or_else(|| (status, text.to_owned())))
+    Ok(not_ready_response(&web, tolerated).unwrap_or_else(|| match limitation {
+        None => (StatusCode::OK, "ready\n".to_owned()),
+        Some(why) if must_be_admitted => {
+            (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {why}\n"))
+        }
+        Some(why) => (StatusCode::OK, format!("ready, {why}\n")),
+    }))
 }
 
 /// `/health/quorum`: whether this node is ready and can reach a majority of the ring, or of its site if the

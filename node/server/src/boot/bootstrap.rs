@@ -6,7 +6,8 @@
 //! A node that was a member before (see `membership_file`) gets the ring from another member, and never
 //! bootstraps a second cluster.
 //!
-//! Only the first shard does all this. The further shards belong to the same cluster as the first.
+//! Only the first shard does all this. The further shards belong to the same cluster, and can start without
+//! the first only if they are members of its ring.
 
 use bytes::Bytes;
 use quorate_core::node::{META_CONFIG_KEY, META_MEMBERS_KEY};
@@ -107,6 +108,29 @@ fn check_shards(config: &NodeConfig, cluster: &ClusterConfig) -> Result<(), Serv
     if setting < needed { Err(ServeError::TooFewShards { setting, needed }) } else { Ok(()) }
 }
 
+/// Returns the cluster that a store remembers, as a member would describe it. `None` until it has formed.
+pub(super) fn stored_cluster(
+    config: &NodeConfig,
+    engine: &DiskEngine,
+) -> Result<Option<JoinResponse>, ServeError> {
+    let read = |key| read_meta(config, engine, key);
+    let (Some(ring), Some(current)) = (read(META_INITIAL_RING_KEY)?, read(META_CONFIG_KEY)?) else {
+        return Ok(None);
+    };
+    Ok(Some(JoinResponse {
+        cluster_name: stored_cluster_name(config, engine)?,
+        ring,
+        config: current,
+        members: read(META_MEMBERS_KEY)?.unwrap_or_default(),
+        report: None,
+    }))
+}
+
+fn stored_cluster_name(config: &NodeConfig, engine: &DiskEngine) -> Result<String, ServeError> {
+    let name = read_meta(config, engine, META_CLUSTER_NAME_KEY)?;
+    Ok(name.map_or_else(|| config.cluster.name.clone(), |it| String::from_utf8_lossy(&it).into()))
+}
+
 /// Determines the cluster of a further shard. If its store is empty, it adopts `join_response`.
 pub(super) fn discover_cluster_of_further_shard(
     config: &NodeConfig,
@@ -145,11 +169,9 @@ pub(super) fn discover_cluster(
         return cluster_info_from_config(config, engine, cluster);
     }
     if let Some(ring) = stored {
-        let name = read_meta(config, engine, META_CLUSTER_NAME_KEY)?;
-        let name = name.map(|name| String::from_utf8_lossy(&name).into_owned());
         return Ok(InitialClusterInfo {
             initial_ring: ring,
-            cluster_name: name.unwrap_or_else(|| config.cluster.name.clone()),
+            cluster_name: stored_cluster_name(config, engine)?,
             is_stored: true,
         });
     }

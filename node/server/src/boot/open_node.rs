@@ -10,7 +10,7 @@ use std::{
     net::SocketAddr,
     panic::resume_unwind,
     path::Path,
-    sync::Arc,
+    sync::{Arc, Mutex, MutexGuard},
     thread::{self, ScopedJoinHandle},
 };
 
@@ -41,11 +41,12 @@ use super::{
     bootstrap::{self, InitialClusterInfo, read_meta},
     membership_file::MembershipFile,
     open_store, split_brain_recovery,
+    waiting_shards::{self, WaitingShards},
 };
 use crate::{
     access::ConnectionLimits,
     config::{MemberConfig, NodeConfig, error::ServeError, files::read_quic_endpoint_keys},
-    host::{process::Process, split_brain::SplitBrainState},
+    host::{initial_members::is_current_member, process::Process, split_brain::SplitBrainState},
     memory::budget::{MemoryBudget, machine_or_cgroup_memory},
     os::{clock::Clock, process_stats, random::random, shard_threads::spawn_for_shard},
     quic::join::Joiner,
@@ -85,152 +86,207 @@ fn choose_engine(config: &NodeConfig) -> Result<EngineKind, ServeError> {
 }
 
 /// What the shards of a node have in common during its start.
-struct NodeStartup<'a> {
-    config: &'a NodeConfig,
-    process: &'a Process,
-    stop: &'a CancellationToken,
+pub(super) struct NodeStartup {
+    pub(super) config: NodeConfig,
+    pub(super) process: Arc<Process>,
+    stop: CancellationToken,
     node: Member,
+    /// The response that the earliest shard to boot would give to a request to join. The others adopt it.
+    cluster: Mutex<Option<JoinResponse>>,
     /// The memory and the number of open files of each shard.
     budget: MemoryBudget,
     files: usize,
 }
 
 /// A shard whose store is open.
-struct OpenedShard {
+pub(super) struct OpenedShard {
     config: NodeConfig,
     joiner: Joiner,
     membership: MembershipFile,
     budget: MemoryBudget,
     engine: DiskEngine,
     report: OpenReport,
-    /// A member's response, if the store had to be replaced.
-    join_response: Option<JoinResponse>,
 }
 
 /// Builds the node's shards from its configuration and data directory, without starting their network tasks.
+/// Returns those that can start now, and those that wait for their stores. Blocks until one can start, or
+/// `stop` is cancelled.
 ///
-/// Calls `stores_opened` as soon as all stores are open. Until then, a panic indicates corrupt files, and the
-/// store catches it. Afterwards the stores' threads are running, even while the node waits to join. For
-/// `stop`, see [`open_store::open_or_replace_corrupt`].
+/// Calls `stores_opened` after the first attempt to open each store. From then on the stores' threads are
+/// running, even while the node waits to join.
 pub(super) fn boot(
     config: &NodeConfig,
-    process: &Process,
+    process: &Arc<Process>,
     stop: &CancellationToken,
     stores_opened: impl FnOnce(),
-) -> Result<Vec<BootedShard>, ServeError> {
+) -> Result<(Vec<BootedShard>, WaitingShards), ServeError> {
     let budget = MemoryBudget::new(config.memory.map(|size| size.0), machine_or_cgroup_memory())
         .and_then(|total| total.per_shard(config.shards))
         .map_err(|problem| ServeError::invalid_config(&problem))?;
     let files = process_stats::raise_open_file_limit(config.shards)?;
-    let startup = NodeStartup {
+    let startup = Arc::new(NodeStartup {
         node: config.own_ring_member().map_err(|error| ServeError::invalid_config(&error))?,
         files: usize::try_from(files).unwrap_or(usize::MAX),
-        config,
-        process,
-        stop,
+        config: config.clone(),
+        process: process.clone(),
+        stop: stop.clone(),
+        cluster: Mutex::new(None),
         budget,
-    };
+    });
     // The other stores stay untouched if the first belongs to another node, or needs more shards.
-    let mut first = startup.open_shard(Shard::FIRST)?;
-    let further = startup.open_further_shards()?;
+    let mut opened = vec![confine_to_shard(startup.open_shard(Shard::FIRST, false))?];
+    opened.extend(startup.open_further_shards()?);
     stores_opened();
-    let cluster = startup.discover_cluster(&mut first)?;
-    let mut response = JoinResponse {
-        cluster_name: cluster.cluster_name.clone(),
-        ring: cluster.initial_ring.to_bytes().into(),
-        config: Bytes::new(),
-        members: Bytes::new(),
-        report: None,
-    };
-    let mut records = read_meta(config, &first.engine, META_MEMBERS_KEY)?
-        .and_then(|stored| records_from_bytes(&stored))
-        .unwrap_or_default();
-    let mut shards = vec![startup.build_shard(first, cluster)?];
-    let current = shards[0].node.state_view().config().clone();
-    response.config = current.to_bytes().into();
-    // Each further shard gets the response that the first would give to its request to join.
-    for me in further.iter().map(|shard| &shard.joiner.me) {
-        if current.member(me.id).is_none() && records.iter().all(|record| record.name != me.name) {
-            records.push(MemberRecord { version: 1, applicant: true, ..MemberRecord::from(me) });
+    split_brain_recovery::fail_if_marked_as_clone(&config.data_dir)?;
+    let (mut booted, mut failed) = (Vec::new(), Vec::new());
+    for (shard, opened) in config.shard_count().iter().zip(opened) {
+        match confine_to_shard(opened.and_then(|opened| startup.boot_shard(opened, None)))? {
+            Ok(shard) => booted.push(shard),
+            Err(error) => failed.push((shard, error)),
         }
     }
-    response.members = records_to_bytes(&records);
-    for mut shard in further {
-        let response = shard.join_response.take().unwrap_or_else(|| response.clone());
-        let OpenedShard { config, engine, .. } = &mut shard;
-        split_brain_recovery::follow_first_shard(
-            config,
-            engine,
-            &response,
-            process.clock.now().wall_ms,
-        )?;
-        let cluster = bootstrap::discover_cluster_of_further_shard(config, engine, response)?;
-        shards.push(startup.build_shard(shard, cluster)?);
+    // A node with a corrupt store waits, so that it recovers without a supervisor when its peers start later.
+    if booted.is_empty() && !failed.iter().any(|(_, error)| error.is_unopenable_store()) {
+        return Err(failed.swap_remove(0).1);
     }
-    Ok(shards)
+    let mut waiting = waiting_shards::spawn(&startup, failed)?;
+    if booted.is_empty() {
+        booted.push(waiting.blocking_recv().expect("each waiting shard sends a result")?);
+    }
+    Ok((booted, waiting))
 }
 
-impl NodeStartup<'_> {
+/// Fails only with an error that must stop the whole node.
+fn confine_to_shard<T>(result: Result<T, ServeError>) -> Result<Result<T, ServeError>, ServeError> {
+    match result {
+        Err(error) if !error.concerns_one_shard() => Err(error),
+        result => Ok(result),
+    }
+}
+
+impl NodeStartup {
     fn cluster_id(&self) -> u128 {
         self.process.credentials.load().identity().cluster
     }
 
-    fn open_shard(&self, shard: Shard) -> Result<OpenedShard, ServeError> {
-        let config = self.config.for_shard(shard);
+    pub(super) fn is_stopping(&self) -> bool {
+        self.stop.is_cancelled() || self.process.ended.is_cancelled()
+    }
+
+    /// Holds `None` until a shard has booted.
+    pub(super) fn lock_cluster(&self) -> MutexGuard<'_, Option<JoinResponse>> {
+        self.cluster.lock().expect("a panic ends the process")
+    }
+
+    /// Returns what a shard needs to find the other members.
+    pub(super) fn joiner(
+        &self,
+        config: &NodeConfig,
+        shard: Shard,
+    ) -> Result<(Joiner, MembershipFile), ServeError> {
         let mut joiner = Joiner {
             credentials: self.process.credentials.load_full(),
             me: self.node.to_shard(shard).map_err(|error| ServeError::invalid_config(&error))?,
             states_default_weight: config.weight == Some(1),
             listen: config.listen.clone(),
-            seed_addresses: seed_addresses(&config),
-            partition: PartitionSimulator::from_config(&config),
+            seed_addresses: seed_addresses(config),
+            partition: PartitionSimulator::from_config(config),
         };
-        let mut membership = MembershipFile::read(&config, self.cluster_id());
+        let membership = MembershipFile::read(config, self.cluster_id());
         if shard != Shard::FIRST {
-            // The first shard is always there to ask, but can admit nobody while its node is new itself.
+            // The first shard is the closest to ask, but can admit nobody while its node is new itself.
             let position = if membership.exists() { 0 } else { joiner.seed_addresses.len() };
             joiner.seed_addresses.insert(position, self.node.address.clone());
         } else if !membership.exists() {
             joiner.check_reachable_from_seeds()?;
         }
+        Ok((joiner, membership))
+    }
+
+    /// Opens the store of a shard. With `may_replace`, a corrupt store is moved aside for an empty one.
+    pub(super) fn open_shard(
+        &self,
+        shard: Shard,
+        may_replace: bool,
+    ) -> Result<OpenedShard, ServeError> {
+        let config = self.config.for_shard(shard);
+        let (joiner, mut membership) = self.joiner(&config, shard)?;
         let budget = self.budget.with_engine(choose_engine(&config)?);
+        let files = ConnectionLimits::new(budget, self.files).store_files;
         let options =
-            store_options(&config, budget, ConnectionLimits::new(budget, self.files).store_files);
-        let (engine, report, join_response) = open_store::open_or_replace_corrupt(
-            &config,
-            &joiner,
-            &mut membership,
-            options,
-            self.stop,
-        )?;
+            DiskOptions { may_quarantine: may_replace, ..store_options(&config, budget, files) };
+        let (engine, report) = open_store::open(&config, &joiner, options)?;
+        let is_alone = joiner.seed_addresses.is_empty() && membership.addresses().next().is_none();
+        if is_alone && report.quarantined.is_some() {
+            // The only copy of the cluster's configuration was in that store.
+            membership.delete()?;
+        }
         log_store_recovery(&config.data_dir, &report);
-        Ok(OpenedShard { config, joiner, membership, budget, engine, report, join_response })
+        Ok(OpenedShard { config, joiner, membership, budget, engine, report })
     }
 
     /// Opens the stores concurrently, because each may have to replay its journal.
-    fn open_further_shards(&self) -> Result<Vec<OpenedShard>, ServeError> {
+    fn open_further_shards(&self) -> Result<Vec<Result<OpenedShard, ServeError>>, ServeError> {
         thread::scope(|scope| {
-            let open = |shard| spawn_for_shard(scope, shard, move || self.open_shard(shard));
+            let open = |shard| spawn_for_shard(scope, shard, move || self.open_shard(shard, false));
             let threads: Vec<_> = self.config.shard_count().iter().skip(1).map(open).collect();
             let join = |thread: io::Result<ScopedJoinHandle<'_, _>>| {
-                thread
-                    .map_err(ServeError::Start)?
-                    .join()
-                    .unwrap_or_else(|panic| resume_unwind(panic))
+                let joined = thread.map_err(ServeError::Start)?.join();
+                confine_to_shard(joined.unwrap_or_else(|panic| resume_unwind(panic)))
             };
             threads.into_iter().map(join).collect()
         })
     }
 
+    /// Determines the shard's cluster, and builds the shard. `response` is a member's, if there is any.
+    pub(super) fn boot_shard(
+        &self,
+        mut opened: OpenedShard,
+        response: Option<JoinResponse>,
+    ) -> Result<BootedShard, ServeError> {
+        let mut local = self.lock_cluster();
+        let cluster = if opened.joiner.me.shard == Shard::FIRST {
+            self.discover_cluster(&mut opened, response.or_else(|| local.clone()))?
+        } else {
+            self.follow_cluster(&mut opened, response, local.as_ref())?
+        };
+        let (cluster_name, ring) = (cluster.cluster_name.clone(), cluster.initial_ring.to_bytes());
+        let booted = self.build_shard(opened, cluster)?;
+        if local.is_none() {
+            let current = booted.node.state_view().config();
+            let mut records = read_meta(&booted.config, &booted.engine, META_MEMBERS_KEY)?
+                .and_then(|stored| records_from_bytes(&stored))
+                .unwrap_or_default();
+            let further = self.config.shard_count().iter().skip(1);
+            for me in further.filter_map(|shard| self.node.to_shard(shard).ok()) {
+                if current.member(me.id).is_none() && records.iter().all(|it| it.name != me.name) {
+                    let record = MemberRecord::from(&me);
+                    records.push(MemberRecord { version: 1, applicant: true, ..record });
+                }
+            }
+            *local = Some(JoinResponse {
+                cluster_name,
+                ring: ring.into(),
+                config: current.to_bytes().into(),
+                members: records_to_bytes(&records),
+                report: None,
+            });
+        }
+        Ok(booted)
+    }
+
     /// Determines the cluster of the first shard, and so of the node.
-    fn discover_cluster(&self, first: &mut OpenedShard) -> Result<InitialClusterInfo, ServeError> {
-        let OpenedShard { config, engine, joiner, membership, join_response, .. } = first;
-        split_brain_recovery::fail_if_marked_as_clone(&config.data_dir)?;
+    fn discover_cluster(
+        &self,
+        first: &mut OpenedShard,
+        response: Option<JoinResponse>,
+    ) -> Result<InitialClusterInfo, ServeError> {
+        let OpenedShard { config, engine, joiner, membership, .. } = first;
         let now_ms = self.process.clock.now().wall_ms;
         split_brain_recovery::recover_from_split_brain(config, engine, joiner, now_ms)?;
         split_brain_recovery::recover_from_wrong_members(config, engine, joiner, now_ms)?;
         bootstrap::check_or_record_site(config, engine, &self.node.site)?;
-        let (cluster, response) = (self.cluster_id(), join_response.take());
+        let cluster = self.cluster_id();
         let found =
             bootstrap::discover_cluster(config, engine, cluster, joiner, membership, response)?;
         if !found.is_stored && found.initial_ring.node_count() == 1 {
@@ -240,12 +296,36 @@ impl NodeStartup<'_> {
         Ok(found)
     }
 
+    /// Determines the cluster of a further shard. Unless a `local` shard has booted already, this one must be
+    /// a member of the ring, and its node must not be about to change clusters.
+    fn follow_cluster(
+        &self,
+        further: &mut OpenedShard,
+        response: Option<JoinResponse>,
+        local: Option<&JoinResponse>,
+    ) -> Result<InitialClusterInfo, ServeError> {
+        let OpenedShard { config, engine, joiner, .. } = further;
+        let response = if let Some(local) = local {
+            let now_ms = self.process.clock.now().wall_ms;
+            split_brain_recovery::follow_first_shard(config, engine, local, now_ms)?;
+            response.unwrap_or_else(|| local.clone())
+        } else {
+            let dirs = [&self.config.data_dir, &config.data_dir];
+            let is_settled =
+                !dirs.iter().any(|dir| split_brain_recovery::has_pending_recovery(dir));
+            let known = bootstrap::stored_cluster(config, engine)?.or(response);
+            let known = known.filter(|it| is_settled && is_current_member(&joiner.me.name, it));
+            known.ok_or(ServeError::NeedsFirstShard)?
+        };
+        bootstrap::discover_cluster_of_further_shard(config, engine, response)
+    }
+
     fn build_shard(
         &self,
         opened: OpenedShard,
         discovered: InitialClusterInfo,
     ) -> Result<BootedShard, ServeError> {
-        let OpenedShard { config, joiner, mut membership, budget, mut engine, report, .. } = opened;
+        let OpenedShard { config, joiner, mut membership, budget, mut engine, report } = opened;
         let (me, clock, cluster) = (&joiner.me, self.process.clock, self.cluster_id());
         let dir = &config.data_dir;
         let site = bootstrap::check_or_record_site(&config, &engine, &me.site)?;

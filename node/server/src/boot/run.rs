@@ -7,10 +7,11 @@
 //! | completions | the store's thread has ended |
 //! | the store's thread | the node is stopping, or its disk failed: exit 1 |
 //!
-//! Each shard runs these tasks on a runtime of its own, and the shards share one fate: a panic in any task,
-//! or the failure of any store, ends the process.
+//! Each shard runs these tasks on a runtime of its own, and starts as soon as its store is open. A panic in
+//! any task, or the failure of any open store, ends the process.
 
 use std::{
+    collections::BTreeMap,
     mem,
     net::{SocketAddr, TcpListener, UdpSocket},
     sync::{Arc, Mutex},
@@ -37,6 +38,7 @@ use super::{
     reload_credentials::{self, Reloader},
     run_shard::{RunningShard, ShardRunner},
     split_brain_recovery,
+    waiting_shards::WaitingShards,
 };
 use crate::{
     access::PortKind,
@@ -169,6 +171,7 @@ fn run(
     }
     dns_cache::restore_saved_addresses(&config.data_dir);
     let process = Arc::new(Process::new(config, clock)?);
+    let _end_waiting_shards = process.ended.drop_guard_ref();
     let booted = open_node::boot(config, &process, &stop.gracefully, || {
         if mode == StandaloneOrEmbedded::Standalone {
             logging::abort_on_panic();
@@ -179,7 +182,7 @@ fn run(
         tracing::info!("stopped during startup");
         return Ok(ExitReason::Graceful);
     }
-    let booted = booted.map_err(ServeError::reclassify_if_corrupt)?;
+    let (booted, waiting) = booted.map_err(ServeError::reclassify_if_corrupt)?;
     let warn = |bound: &Sockets| host_limits::warn_of_small_udp_buffers(&bound.quic);
     let sockets = sockets.map_or_else(|| Sockets::bind_sockets(config).inspect(warn), Ok)?;
     let further_sockets = bind_further_shards(config)?;
@@ -187,8 +190,10 @@ fn run(
     let runtimes = runtimes.collect::<Result<Vec<_>, _>>().map_err(ServeError::Start)?;
     let node = Server { config, start_redis, process: &process, stop, mode };
     let handles = runtimes.iter().map(|runtime| runtime.handle().clone());
-    let shards = booted.into_iter().zip(handles).collect();
-    let serve = Box::pin(node.serve(shards, sockets, further_sockets, hangup));
+    let places = handles.zip([sockets.quic].into_iter().chain(further_sockets));
+    let places = config.shard_count().iter().zip(places).collect();
+    let serve =
+        Box::pin(node.serve(booted, waiting, places, (sockets.http, sockets.redis), hangup));
     let reason = match &runtimes[..] {
         [only] => only.block_on(serve),
         _ => thread::scope(|scope| {
@@ -216,14 +221,13 @@ fn run(
 
 fn build_runtime(config: &NodeConfig, shard: Shard) -> std::io::Result<Runtime> {
     let threads = config.threads_per_shard();
-    let name = if config.shards == 1 { "node".to_owned() } else { format!("node/{}", shard.get()) };
     // With a single thread, use the simpler runtime without work stealing.
     let mut builder =
         if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
     builder
         .worker_threads(threads)
         .thread_stack_size(quorate_redis::script::RUN_STACK_BYTES)
-        .thread_name(name)
+        .thread_name(config.thread_name_of(shard))
         .enable_all()
         .build()
 }
@@ -303,36 +307,35 @@ struct Server<'a> {
 }
 
 impl Server<'_> {
-    /// Runs the node until it stops. Must be called in the context of the first shard's runtime.
+    /// Runs the node until it stops. The current runtime also runs the tasks that belong to no shard.
     async fn serve(
         self,
-        booted: Vec<(BootedShard, Handle)>,
-        sockets: Sockets,
-        further_sockets: Vec<UdpSocket>,
+        booted: Vec<BootedShard>,
+        mut waiting: WaitingShards,
+        places: BTreeMap<Shard, (Handle, UdpSocket)>,
+        (http, redis): (TcpListener, Option<TcpListener>),
         hangup: Option<Signal>,
     ) -> Result<ExitReason, ServeError> {
         let Self { config, process, .. } = self;
         let client_address = |listener: &TcpListener| {
             let bound = listener.local_addr().map_err(ServeError::Start)?;
-            Ok::<_, ServeError>(ClientFacingAddress::new(bound, &booted[0].0.joiner.me.address))
+            Ok::<_, ServeError>(ClientFacingAddress::new(bound, &booted[0].joiner.me.address))
         };
         let runner = Arc::new(ShardRunner {
             process: process.clone(),
             tls: watch::Sender::new(files::FrontendTls::read(config)?),
-            http: client_address(&sockets.http)?,
-            redis: sockets.redis.as_ref().map(client_address).transpose()?,
+            http: client_address(&http)?,
+            redis: redis.as_ref().map(client_address).transpose()?,
+            unstarted: Mutex::new(places),
             running: Mutex::default(),
         });
         process
             .set_revoked_tokens(reload_credentials::parse_credential_ids(&config.revoked_tokens));
-        let udp = [sockets.quic].into_iter().chain(further_sockets);
-        for ((shard, runtime), socket) in booted.into_iter().zip(udp) {
-            let runner = runner.clone();
-            let started = runtime.spawn(async move { runner.start(shard, socket) });
-            started.await.expect("a panic ends the process")?;
+        for shard in booted {
+            Box::pin(runner.start(shard)).await?;
         }
         let http_tasks = HttpTasks::default();
-        self.spawn_front_ends(sockets.http, sockets.redis, &runner, &http_tasks)?;
+        self.spawn_front_ends(http, redis, &runner, &http_tasks)?;
         if self.mode == StandaloneOrEmbedded::Standalone {
             spawn_memory_monitor(process.clone()).map_err(ServeError::Start)?;
             if let Some(file) = config.file.clone() {
@@ -352,6 +355,10 @@ impl Server<'_> {
             shards = Some(config.shards).filter(|shards| *shards > 1),
             "serving"
         );
+        let started = Box::pin(runner.start_waiting(&mut waiting, &self.stop.gracefully)).await;
+        if started.is_err() {
+            process.failed.cancel();
+        }
         let (reason, deadline) = await_stop_and_drain(process, self.stop).await;
         let shards = mem::take(&mut *runner.lock_running());
         let eviction = process.eviction.get().cloned();
@@ -365,6 +372,10 @@ impl Server<'_> {
         let _ = timeout(CONNECTION_CLOSE_TIMEOUT, idle).await;
         process.ended.cancel();
         let closed = join_all(shards.into_iter().map(|shard| self.close_store(shard))).await;
+        // A waiting shard may hold the lock of its directory.
+        let given_up = async { while waiting.recv().await.is_some() {} };
+        let _ = timeout(self.mode.close_timeout(), Box::pin(given_up)).await;
+        started?;
         let are_closed =
             closed.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter().all(|is| is);
         evicted.map_or(Ok(if are_closed { reason } else { ExitReason::Forced }), Err)

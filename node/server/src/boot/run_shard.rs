@@ -1,6 +1,7 @@
 //! Starts the threads and the tasks of one shard.
 
 use std::{
+    collections::BTreeMap,
     net::UdpSocket,
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard},
@@ -12,11 +13,15 @@ use quorate_client::tls::Credentials;
 use quorate_ring::Shard;
 use quorate_wire::Hello;
 use tokio::{
+    runtime::Handle,
     sync::{Notify, mpsc, watch},
     task::{JoinHandle, spawn_blocking},
 };
+use tokio_util::sync::CancellationToken;
 
-use super::{membership_file::MembershipFile, open_node::BootedShard};
+use super::{
+    membership_file::MembershipFile, open_node::BootedShard, waiting_shards::WaitingShards,
+};
 use crate::{
     access::ConnectionRegistry,
     config::{error::ServeError, files::FrontendTls},
@@ -52,6 +57,8 @@ pub(super) struct ShardRunner {
     pub(super) tls: watch::Sender<FrontendTls>,
     pub(super) http: ClientFacingAddress,
     pub(super) redis: Option<ClientFacingAddress>,
+    /// The runtime and the socket of each shard that has not started.
+    pub(super) unstarted: Mutex<BTreeMap<Shard, (Handle, UdpSocket)>>,
     pub(super) running: Mutex<Vec<RunningShard>>,
 }
 
@@ -61,13 +68,37 @@ impl ShardRunner {
         self.running.lock().expect("a panic ends the process")
     }
 
-    /// Must be called on a thread of the shard's runtime.
-    pub(super) fn start(&self, booted: BootedShard, socket: UdpSocket) -> Result<(), ServeError> {
-        let mut running = self.lock_running();
-        let components = ShardComponents::new(booted, socket, &self.process)?;
-        self.process.add_host(components.host.clone());
-        running.push(components.spawn_tasks(self));
-        Ok(())
+    /// Starts a shard on its own runtime.
+    pub(super) async fn start(self: &Arc<Self>, booted: BootedShard) -> Result<(), ServeError> {
+        let shard = booted.joiner.me.shard;
+        let place = self.unstarted.lock().expect("a panic ends the process").remove(&shard);
+        let (runtime, socket) = place.expect("a shard starts once");
+        let this = self.clone();
+        let started = runtime.spawn(async move {
+            let mut running = this.lock_running();
+            let components = ShardComponents::new(booted, socket, &this.process)?;
+            this.process.add_host(components.host.clone());
+            running.push(components.spawn_tasks(&this));
+            Ok(())
+        });
+        started.await.expect("a panic ends the process")
+    }
+
+    /// Starts each waiting shard as soon as it can, until the node fails or is told to `stop`.
+    pub(super) async fn start_waiting(
+        self: &Arc<Self>,
+        waiting: &mut WaitingShards,
+        stop: &CancellationToken,
+    ) -> Result<(), ServeError> {
+        loop {
+            let booted = tokio::select! {
+                biased;
+                () = self.process.failed.cancelled() => return Ok(()),
+                () = stop.cancelled() => return Ok(()),
+                Some(booted) = waiting.recv() => booted?,
+            };
+            Box::pin(self.start(booted)).await?;
+        }
     }
 }
 

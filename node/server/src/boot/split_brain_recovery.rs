@@ -176,6 +176,11 @@ pub(super) fn mark_further_shards(data_dir: &Path) -> Result<(), ServeError> {
     })
 }
 
+/// True if the shard with this directory may hold the data of a cluster that it has to leave.
+pub(super) fn has_pending_recovery(dir: &Path) -> bool {
+    [EARLIER_CLUSTER_CLAIM_FILE, WRONG_MEMBERS_MARKER_FILE].iter().any(|it| dir.join(it).exists())
+}
+
 /// Moves a further shard into the cluster of `join_response`, if the first shard has changed its cluster.
 pub(super) fn follow_first_shard(
     config: &NodeConfig,

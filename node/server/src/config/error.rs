@@ -206,6 +206,9 @@ pub enum ServeError {
     /// The node has bootstrapped a second cluster, and rejoins the original one at its next start.
     #[error("this node has created a second cluster: start it again to rejoin the original one")]
     MustRejoin,
+    /// A further shard cannot tell by itself that it is a member of the node's cluster.
+    #[error("it is not known to be a member of the ring, and waits for shard 0")]
+    NeedsFirstShard,
     /// Another node claims that this one has bootstrapped a second cluster, and an operator must decide.
     #[error(
         "{0} claims that this node belongs to an earlier cluster, so this node has stopped serving; \
@@ -293,6 +296,25 @@ impl ServeError {
         self
     }
 
+    /// True if a store is corrupt beyond repair, and still in place.
+    pub(crate) const fn is_unopenable_store(&self) -> bool {
+        matches!(self, Self::Open(OpenError::Corrupt { .. }))
+    }
+
+    /// True if a shard's start has failed because of its own files, so that other shards can serve. All other
+    /// errors suggest that the whole node is set up wrongly.
+    pub(crate) const fn concerns_one_shard(&self) -> bool {
+        use OpenError::{Corrupt, Io, NotDataDirectory};
+        matches!(
+            self,
+            Self::Open(Corrupt { .. } | Io { .. } | NotDataDirectory { .. })
+                | Self::Io { .. }
+                | Self::Store { .. }
+                | Self::MissingStore { .. }
+                | Self::NeedsFirstShard
+        )
+    }
+
     /// True if the node recovers by itself when it starts again.
     #[must_use]
     pub const fn is_fixed_by_restart(&self) -> bool {
@@ -333,6 +355,7 @@ impl ServeError {
             | Self::Open(_)
             | Self::Identity { .. }
             | Self::MissingStore { .. }
+            | Self::NeedsFirstShard
             | Self::MustRejoin
             | Self::JoinFailed { .. }
             | Self::UnreadableConfig(_)

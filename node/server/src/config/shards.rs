@@ -38,6 +38,11 @@ impl NodeConfig {
         self.threads.map_or_else(default, |threads| threads / shards).max(1)
     }
 
+    /// Returns the name of the threads that run a shard.
+    pub(crate) fn thread_name_of(&self, shard: Shard) -> String {
+        if self.shards == 1 { "node".to_owned() } else { format!("node/{}", shard.get()) }
+    }
+
     /// Returns the settings of one shard of a valid configuration: its port, its directory, and its part of
     /// the limits on the disk. `name`, `advertise`, `members`, `memory` and `threads` still describe the
     /// node.

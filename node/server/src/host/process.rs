@@ -132,6 +132,12 @@ impl Process {
         hosts.next().into_iter().chain(hosts.filter(|host| host.public.ring_shards().is_some()))
     }
 
+    /// True while a shard of the ring waits for its store.
+    pub(crate) fn lacks_shard(&self) -> bool {
+        let in_ring = self.lead().public.ring_shards().unwrap_or(ShardCount::ONE);
+        in_ring.iter().any(|shard| self.host(shard).is_none())
+    }
+
     /// Returns the memory budget of all shards together.
     pub fn memory_budget(&self) -> MemoryBudget {
         self.lead().buffers.budget.times(self.shard_count())

@@ -1,7 +1,7 @@
 //! Relays broadcasts between the nodes' Redis front ends, bypassing the state machine.
 //!
-//! A broadcast is sent once to each reachable peer, without acknowledgement or retry. The first shards of
-//! the nodes carry all broadcasts.
+//! A broadcast is sent once to each reachable node, without acknowledgement or retry. It goes from the lead
+//! shard to the reachable shard with the lowest number.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_ring::MemberId;
+use quorate_ring::{MemberId, Shard};
 use quorate_runtime::message::{Message, TrafficClass};
 
 use super::{Host, process::Process};
@@ -76,7 +76,14 @@ impl Host {
 
     fn links_to_other_nodes(&self) -> Vec<(MemberId, Arc<Link>)> {
         let mut links = self.peer_links();
-        links.retain(|(_, link)| link.leads_to_first_shard());
+        let (me, config) = (MemberId::from_name(&self.name), self.cluster_config());
+        links.retain(|(peer, link)| {
+            let is_used = link.shard() == Shard::FIRST || config.ring.member(*peer).is_some();
+            is_used && !peer.shares_node_with(me)
+        });
+        let unreachable = self.lock_state().node.state_view().unreachable_members();
+        links.sort_by_key(|(peer, link)| (peer.node(), unreachable.contains(peer), link.shard()));
+        links.dedup_by_key(|(peer, _)| peer.node());
         links
     }
 

@@ -273,8 +273,8 @@ impl Link {
         self.name == name
     }
 
-    pub(crate) fn leads_to_first_shard(&self) -> bool {
-        Shard::split_member_name(&self.name).1 == Shard::FIRST
+    pub(crate) fn shard(&self) -> Shard {
+        Shard::split_member_name(&self.name).1
     }
 
     /// Sends a message to the peer. If that is not possible, drops the message and counts the drop.

@@ -16,6 +16,7 @@ mod queue;
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
+    cell::Cell,
     collections::HashMap,
     env,
     io::{self, IsTerminal as _},
@@ -167,10 +168,26 @@ pub fn flush() {
     }
 }
 
-/// Makes every panic log a line that bypasses the filter, and abort the process. Nothing unwinds, so no
+thread_local! {
+    static MAY_UNWIND: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `work`, which catches the panics of a library. One that it does not catch still ends the process.
+pub(crate) fn allow_caught_panics<T>(work: impl FnOnce() -> T) -> T {
+    MAY_UNWIND.set(true);
+    let result = panic::catch_unwind(panic::AssertUnwindSafe(work));
+    MAY_UNWIND.set(false);
+    result.expect("a panic ends the process")
+}
+
+/// Makes every other panic log a line that bypasses the filter, and abort the process. Nothing unwinds, so no
 /// thread sees a poisoned lock, and the node never continues with a dead task.
 pub(crate) fn abort_on_panic() {
     panic::set_hook(Box::new(|info| {
+        if MAY_UNWIND.get() {
+            tracing::warn!("{info}");
+            return;
+        }
         let thread = thread::current();
         let thread = thread.name().unwrap_or("unnamed");
         tracing::error!(
