@@ -1,20 +1,14 @@
 //! The commands that read or write whole buckets: `import`, `export`, `feed`, `backup` and `restore`.
+//!
+//! `quorate-bulk` does their work. These modules hold the arguments, and print the reports.
 
 mod backup;
-mod batcher;
 mod change_feed;
 mod export;
 mod import;
-pub(crate) mod progress;
-pub(crate) mod progress_counters;
-pub(crate) mod record;
-mod restore_marker;
-mod retry;
-mod write_batches;
-
-pub use self::{
-    backup::offline_read::read_backup_offline, import::offline_read::read_import_offline,
-};
+mod restore;
+mod skipped_entries;
+mod totals;
 
 use std::time::Duration;
 
@@ -66,7 +60,7 @@ pub(crate) enum BulkCommand {
         "restore monday --merge --dry-run",
         "restore monday --bucket default --key cart --replace",
     ]))]
-    Restore(backup::RestoreArgs),
+    Restore(restore::RestoreArgs),
 }
 
 impl BulkCommand {

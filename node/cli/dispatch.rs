@@ -7,7 +7,6 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{ArgMatches, parser::ValueSource};
 use quorate_client::{Client, ConnectError, Error, Profile, ProfileError};
-use quorate_view::quoting;
 use quorate_wire::{Cause, ErrorCode};
 
 use crate::{
@@ -15,7 +14,7 @@ use crate::{
     cluster::{ClusterCommand, ClusterSubcommand},
     failure::Failure,
     help::manual,
-    terminal::output::CommandOutput,
+    terminal::{output::CommandOutput, program::program_path},
 };
 
 /// The nodes to connect to, and the timeout.
@@ -66,7 +65,7 @@ impl ConnectionSettings {
         };
         let mut profile = profile.map_err(|error| {
             let advice = if matches!(error, ProfileError::NotFound { .. }) {
-                let program = quoting::program_path();
+                let program = program_path();
                 format!(
                     ", or use --profile; `{program} dev` starts a local cluster and writes a \
                      profile"
@@ -188,7 +187,7 @@ fn suggest_cluster_status(mut failure: Failure, command: &Command) -> Failure {
     );
     let is_explained = matches!(failure.cause, Some(Cause::NoMajority | Cause::BulkLoad));
     if failure.code == ErrorCode::Unavailable && !is_explained && !status {
-        let program = quoting::program_path();
+        let program = program_path();
         failure.advice = Some(format!("`{program} cluster status` shows which nodes are up"));
     }
     failure

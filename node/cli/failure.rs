@@ -2,6 +2,7 @@
 
 use std::{fmt, io};
 
+use quorate_bulk::BulkError;
 use quorate_client::{Error, raw};
 use quorate_view::escape::escape_text;
 use quorate_wire::{Cause, ErrorBody, ErrorCode};
@@ -73,6 +74,15 @@ impl From<ErrorBody> for Failure {
             problem,
             advice: None,
         }
+    }
+}
+
+impl From<BulkError> for Failure {
+    fn from(error: BulkError) -> Self {
+        let code = error.code();
+        let BulkError { message, advice, cause, response, .. } = error;
+        let parts = response.map_or_else(|| Self::new(code, ""), |body| (*body).into());
+        Self { message, cause, advice, ..parts }
     }
 }
 

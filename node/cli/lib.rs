@@ -41,8 +41,6 @@ use clap::FromArgMatches as _;
 use quorate_server::observe::logging;
 use quorate_view::escape::needs_escape;
 
-#[doc(hidden)]
-pub use self::bulk::{read_backup_offline, read_import_offline};
 use self::{
     arguments::{Cli, Command, ShellOrManualCommand},
     bulk::BulkCommand,

@@ -30,6 +30,7 @@ use crate::{
             CommandOutput, OutputFormat, print_failure, print_line, print_to_stderr,
             usage_failure_from_clap,
         },
+        program::is_program_name,
         signals::{SignalClaim, SignalListener},
     },
 };
@@ -148,7 +149,7 @@ impl Shell {
         let words = words.ok_or_else(|| Failure::usage("a quote is not closed"))?;
         let words = match &words[..] {
             [] => return Ok(ShellLine::Empty),
-            [first, rest @ ..] if quoting::is_program_name(first) => rest,
+            [first, rest @ ..] if is_program_name(first) => rest,
             all => all,
         };
         let matches = match self.grammar.try_get_matches_from_mut(words) {

@@ -1,5 +1,6 @@
 //! Input and output that all commands share: arguments, results and tables.
 
+pub(crate) mod bulk_environment;
 pub(crate) mod input;
 pub(crate) mod output;
 pub(crate) mod program;

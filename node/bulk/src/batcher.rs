@@ -11,13 +11,13 @@ use std::{
 };
 
 use quorate_client::{Delete, Error, Get, Put, raw};
-use quorate_wire::{BucketInfo, ErrorCode, GetReply, WriteReply};
+use quorate_wire::{BucketInfo, GetReply, WriteReply};
 use tokio::{
     sync::{mpsc, oneshot},
     task::JoinSet,
 };
 
-use crate::failure::Failure;
+use crate::error::{BulkError, ErrorKind};
 
 /// The number of keys processed concurrently: enough to have a full batch ready when another one finishes.
 pub(super) const CONCURRENT_KEYS_MAX: u16 = 2_048;
@@ -154,12 +154,12 @@ impl<O: Send + 'static, R: Send + 'static> Batcher<O, R> {
     }
 
     /// Sends an operation with the next batch, and returns its own result.
-    pub(super) async fn send(&self, operation: O) -> Result<R, Failure> {
+    pub(super) async fn send(&self, operation: O) -> Result<R, BulkError> {
         let (caller, result) = oneshot::channel();
         // If the queue is closed, `caller` is dropped, which is reported below.
         let _ = self.queue.send((operation, caller)).await;
         let stopped =
-            |_| Failure::new(ErrorCode::Internal, "a batch of requests ended without a response");
+            |_| BulkError::new(ErrorKind::Internal, "a batch of requests ended without a response");
         Ok(result.await.map_err(stopped)??)
     }
 }

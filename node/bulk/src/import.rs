@@ -1,4 +1,4 @@
-//! `quorate import`: writes every line of a file, and retries each write until it is acknowledged.
+//! Writes every line of a file, and retries each write until it is acknowledged.
 //!
 //! A line that `export` has written holds a key with all its siblings, and after the import the key has
 //! exactly these siblings. In other files, a line is a value.
@@ -18,9 +18,10 @@ mod dispatch;
 mod line_reader;
 mod misquoted_rows;
 mod numbers;
-pub(super) mod offline_read;
+#[doc(hidden)]
+pub mod offline_read;
 mod redis_snapshot;
-mod replace_bucket;
+pub mod replace_bucket;
 mod row_parser;
 mod skipped_entries;
 mod worker;
@@ -39,13 +40,11 @@ use std::{
 use quorate_client::Client;
 use quorate_model::limits::Limits;
 use quorate_wire::{BucketInfo, ErrorCode, Mode};
-use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use self::{
-    line_reader::{LineFormat, LineReader, LineResult, decompress_if_gzip},
+    line_reader::{LineReader, LineResult, decompress_if_gzip},
     redis_snapshot::{SnapshotFile, run_on_new_thread},
-    skipped_entries::SkippedEntries,
     worker::{DUPLICATE_CHECK_KEYS_MAX, ImportInputKind, ImportWorker},
 };
 use super::{
@@ -56,93 +55,96 @@ use super::{
     record::{ClusterTimeAtStart, check_bucket_not_dropped},
     restore_marker::UnfinishedRestoreMarker,
 };
-use crate::{failure::Failure, terminal::output::CommandOutput};
+use crate::{environment::Environment, error::BulkError};
 
+pub use self::{
+    line_reader::LineFormat,
+    skipped_entries::{EntrySkipReason, SkipCountAndExamples, SkippedEntries},
+};
+pub use quorate_redis::rdb::SkipReason;
+
+/// The default of [`Import::concurrency`].
+pub const DEFAULT_CONCURRENCY: u16 = CONCURRENT_KEYS_MAX;
 /// The maximum length of a line in bytes. A line with the largest key and value is shorter.
 const LINE_BYTES_MAX: usize = 8 << 20;
 /// The advice that tells the user how to finish an import that has stopped.
 const RESUME_ADVICE: &str = "import the same lines again";
 
-/// Import a JSON Lines, TSV or CSV file, or a Redis snapshot, into a bucket.
-///
-/// A key that already has a different value keeps it, and its line fails, unless you add --replace. If
-/// several lines have the same key, the last one counts. In a counter bucket, a line sets its counter; with
-/// --key, the count must be the only other column. In a document bucket, each value must be a JSON object or
-/// a Redis hash. The file may be compressed with gzip.
-///
-/// A Redis or Valkey snapshot (dump.rdb) is checked before anything is written. Its keys keep their types and
-/// expiry times. The import lists what it skips, such as streams, and then exits with code 2.
-///
-/// If an import is interrupted, repeat the command. It checks every line against the bucket again.
-///
-/// While replicas are down, the import retries indefinitely. Full disks end the import after a
-/// minute without progress. Use --timeout to set a limit for each line instead.
-#[derive(Debug, clap::Args)]
-pub(crate) struct ImportArgs {
+/// Imports a file of lines, or a Redis snapshot, into a bucket. The file may be compressed with gzip.
+#[derive(Clone, Debug)]
+pub struct Import {
     /// The bucket, which must exist.
-    bucket: String,
+    pub bucket: String,
     /// The file; `-` is stdin.
-    file: PathBuf,
-    /// The input format. By default, jsonl and tsv are detected from the first line, and csv only from the
-    /// file extension (.csv or .csv.gz).
-    #[arg(long, value_enum)]
-    format: Option<LineFormat>,
-    /// The field or column that contains the key. With this option, tsv needs a header line, as csv
-    /// does. Use a JSON pointer for a nested field: `/_id/$oid`. Not needed for the output of
-    /// export.
-    #[arg(long)]
-    key: Option<String>,
-    /// The field, JSON pointer or column that contains the sort key; a sorted bucket needs it. Sort keys
-    /// are compared byte by byte, so use --sort-width for numbers.
-    #[arg(long, requires = "key")]
-    sort: Option<String>,
-    /// Keep numeric sort keys in numeric order, by padding them with zeros to this many digits before
-    /// the decimal point.
-    #[arg(long, value_name = "DIGITS", requires = "sort", value_parser = clap::value_parser!(u8).range(1..))]
-    sort_width: Option<u8>,
-    /// Store this csv or tsv column as a number instead of a string; may be given several times.
-    /// Empty cells become null, and rows with a non-numeric value are rejected.
-    #[arg(long, value_name = "COLUMN", requires = "key")]
-    number: Vec<String>,
-    /// The database to import from a Redis snapshot; defaults to 0.
-    #[arg(long, conflicts_with_all = ["format", "key"])]
-    db: Option<u16>,
-    /// Overwrite keys that already have a different value. Keys that are not in the file are kept.
-    #[arg(long)]
-    replace: bool,
-    /// Bulk load the whole file, then replace the bucket's data with it. If any line is invalid, nothing
-    /// changes. During the bulk load, the bucket serves reads but rejects writes. Not supported for strong
-    /// buckets. Use `bucket rollback` to undo a swap.
-    #[arg(long)]
-    swap: bool,
-    /// Number of lines to write concurrently. The writes are sent in batches.
-    #[arg(long, default_value_t = CONCURRENT_KEYS_MAX)]
-    #[arg(value_parser = clap::value_parser!(u16).range(1..=4096))]
-    concurrency: u16,
+    pub file: PathBuf,
+    /// How to read it.
+    pub input: InputOptions,
+    /// Overwrites the keys that have a different value. Otherwise their lines fail.
+    pub replace: bool,
+    /// The number of lines that are written concurrently; at least 1.
+    pub concurrency: u16,
+    /// How long the write of a line is retried; `None` for indefinitely.
+    pub retry_for: Option<Duration>,
+    /// Receives notes and progress.
+    pub env: &'static dyn Environment,
+}
+
+/// How to find the keys and values in a file. The default suits an export, and a Redis snapshot.
+#[derive(Clone, Debug, Default)]
+pub struct InputOptions {
+    /// The format of the lines; `None` to detect it.
+    pub format: Option<LineFormat>,
+    /// The field, JSON pointer or column that contains the key.
+    pub key: Option<String>,
+    /// The same for the sort key.
+    pub sort: Option<String>,
+    /// Pads numeric sort keys with zeros to this many digits before the decimal point.
+    pub sort_width: Option<u8>,
+    /// The columns that are stored as numbers.
+    pub number_columns: Vec<String>,
+    /// The database of a Redis snapshot; 0 by default.
+    pub database: Option<u16>,
 }
 
 /// The state of a running import.
 struct ImportRun<'a> {
-    args: &'a ImportArgs,
+    args: &'a Import,
     client: &'a Client,
     bucket: BucketInfo,
-    retry_for: Option<Duration>,
     began: Instant,
     tally: Arc<ProgressCounters>,
     lines_read: Arc<AtomicU64>,
 }
 
-/// The final output and exit code of an import.
-struct ImportReport {
-    json: Value,
-    text: Vec<String>,
-    exit_code: u8,
+/// What an [`Import`] has done. For a Redis snapshot, the counts are of keys or items instead of lines.
+#[derive(Debug)]
+pub struct ImportReport {
+    /// The bucket that was written.
+    pub bucket: BucketInfo,
+    /// How long the import took.
+    pub took: Duration,
+    /// The lines that succeeded.
+    pub done: u64,
+    /// Those among them whose values had all expired.
+    pub expired: u64,
+    /// Those among them that replaced an earlier line with the same key.
+    pub replaced: u64,
+    /// True if the input had too many keys to notice every such line.
+    pub is_replaced_lower_bound: bool,
+    /// The lines that failed.
+    pub failed: u64,
+    /// The first of them, each with its number.
+    pub failures: Vec<(u64, BulkError)>,
+    /// What was left out of a Redis snapshot. `None` for other input.
+    pub skipped: Option<SkippedEntries>,
 }
 
 impl ImportReport {
-    fn print(self, out: &mut CommandOutput) -> Result<u8, Failure> {
-        out.print(self.json, || self.text)?;
-        Ok(self.exit_code)
+    /// The code of the first failure. `None` if the whole input was imported.
+    pub fn error_code(&self) -> Option<ErrorCode> {
+        let is_incomplete = self.skipped.as_ref().is_some_and(SkippedEntries::skipped_any_live_key);
+        let first = self.failures.first().map(|(_, error)| error.code());
+        first.or_else(|| is_incomplete.then_some(ErrorCode::InvalidArgument))
     }
 }
 
@@ -155,47 +157,32 @@ fn looks_like_export(head: &[u8]) -> bool {
             .any(|field| field.starts_with(br#""key":"#) || field.starts_with(br#""key_base64":"#))
 }
 
-impl ImportArgs {
-    /// Whether the lines come from stdin.
-    pub(crate) fn reads_stdin(&self) -> bool {
-        self.file.as_os_str() == "-"
-    }
-
-    /// Runs the import. The exit code is 0 only if every line was acknowledged. Each line's write is retried
-    /// for `retry_for`, or indefinitely if it is `None`.
-    pub(crate) async fn run(
-        &self,
-        client: &Client,
-        retry_for: Option<Duration>,
-        out: &mut CommandOutput,
-    ) -> Result<u8, Failure> {
-        if self.swap {
-            return Box::pin(self.run_with_swap(client, retry_for, out)).await;
-        }
+impl Import {
+    /// Writes every line. A line that fails is counted in the report, and does not end the import.
+    pub async fn run(&self, client: &Client) -> Result<ImportReport, BulkError> {
         let bucket = client.admin().bucket(&self.bucket).await;
         let bucket = bucket.map_err(|error| self.suggest_strong_bucket(error.into()))?;
-        self.import_into_bucket(bucket, client, retry_for).await?.print(out)
+        self.import_into_bucket(bucket, client).await
     }
 
     async fn import_into_bucket(
         &self,
         bucket: BucketInfo,
         client: &Client,
-        retry_for: Option<Duration>,
-    ) -> Result<ImportReport, Failure> {
+    ) -> Result<ImportReport, BulkError> {
         let began = Instant::now();
         let client = &quorate_client::raw::with_bucket_guard(client, &bucket);
-        if self.sort.is_some() && !bucket.sorted {
+        if self.input.sort.is_some() && !bucket.sorted {
             let message =
                 "--sort needs a bucket that was created with --sorted; nothing was imported";
-            return Err(Failure::usage(message));
+            return Err(BulkError::invalid(message));
         }
         // Reading a pipe can block, and this thread must stay free for signals and bulk load lease renewals.
         let path = self.file.clone();
         let opened = run_on_new_thread(move || {
             let (input, file) = open_input(&path)?;
             let version = file_size_and_mtime(file.as_ref());
-            Ok::<_, Failure>((decompress_if_gzip(input)?, file, version))
+            Ok::<_, BulkError>((decompress_if_gzip(input)?, file, version))
         });
         let (mut input, file, version) = opened.await??;
         let watched = file.as_ref().map(File::try_clone).transpose()?;
@@ -203,7 +190,6 @@ impl ImportArgs {
             args: self,
             client,
             bucket,
-            retry_for,
             began,
             tally: Arc::default(),
             lines_read: Arc::default(),
@@ -214,7 +200,7 @@ impl ImportArgs {
             run.import_lines(input, file).await?
         };
         if file_size_and_mtime(watched.as_ref()) != version {
-            return Err(Failure::usage(
+            return Err(BulkError::invalid(
                 "the file has changed during the import, so parts of different versions may have \
                  been imported; repeat the command when the file is complete",
             ));
@@ -228,8 +214,8 @@ impl ImportArgs {
     }
 
     /// Suggests a strong bucket if a Redis snapshot's bucket is missing: the default mode can lose `INCR`s.
-    fn suggest_strong_bucket(&self, mut failure: Failure) -> Failure {
-        if failure.code == ErrorCode::UnknownBucket && self.has_rdb_extension() {
+    fn suggest_strong_bucket(&self, mut failure: BulkError) -> BulkError {
+        if failure.code() == ErrorCode::UnknownBucket && self.has_rdb_extension() {
             failure.advice = Some(format!(
                 "to create a bucket for Redis clients, run: quorate bucket create {} --mode \
                  strong --value-bytes-max 4MiB",
@@ -241,13 +227,15 @@ impl ImportArgs {
 
     /// Whether the input is a Redis snapshot. The extension `.rdb` also counts, so that a snapshot without a
     /// valid header is reported as corrupt.
-    fn is_redis_snapshot(&self, head: &[u8]) -> Result<bool, Failure> {
-        let expects_lines = self.format.is_some() || self.key.is_some();
+    fn is_redis_snapshot(&self, head: &[u8]) -> Result<bool, BulkError> {
+        let expects_lines = self.input.format.is_some() || self.input.key.is_some();
         if !detect_format::is_redis_snapshot(head) {
-            return Ok(self.db.is_some() || (self.has_rdb_extension() && !expects_lines));
+            return Ok(
+                self.input.database.is_some() || (self.has_rdb_extension() && !expects_lines)
+            );
         }
         if expects_lines {
-            return Err(Failure::usage(
+            return Err(BulkError::invalid(
                 "the input is a Redis snapshot; nothing was imported. Run the command without \
                  --format and --key",
             ));
@@ -256,31 +244,31 @@ impl ImportArgs {
     }
 
     /// Returns the parser for a file of lines that begins with `head`.
-    fn line_reader(&self, head: &[u8]) -> Result<LineReader, Failure> {
+    fn line_reader(&self, head: &[u8]) -> Result<LineReader, BulkError> {
         Ok(LineReader {
             format: self.detect_format(head)?,
-            key_field: self.key.clone(),
-            sort_field: self.sort.clone(),
-            sort_width: self.sort_width,
-            number_columns: self.number.clone(),
+            key_field: self.input.key.clone(),
+            sort_field: self.input.sort.clone(),
+            sort_width: self.input.sort_width,
+            number_columns: self.input.number_columns.clone(),
             bytes_max: LINE_BYTES_MAX,
         })
     }
 
     /// Determines the format from the options and the first bytes. Rejects a file that would be misparsed.
-    fn detect_format(&self, head: &[u8]) -> Result<LineFormat, Failure> {
+    fn detect_format(&self, head: &[u8]) -> Result<LineFormat, BulkError> {
         if detect_format::is_redis_aof(head) {
-            return Err(Failure::usage(
+            return Err(BulkError::invalid(
                 "the input is part of a Redis append-only file, which is not supported; nothing \
                  was imported. Create a snapshot instead: redis-cli --rdb dump.rdb",
             ));
         }
-        let format = match self.format {
+        let format = match self.input.format {
             Some(format) => format,
             None => LineFormat::guess_format(head, &self.file)?,
         };
-        let is_guessed_tsv = self.format.is_none() && format == LineFormat::Tsv;
-        let problem = match (format, &self.key) {
+        let is_guessed_tsv = self.input.format.is_none() && format == LineFormat::Tsv;
+        let problem = match (format, &self.input.key) {
             _ if is_guessed_tsv && !detect_format::is_text(head) => {
                 "the input is not UTF-8 text; nothing was imported. If each line is a key, a tab \
                  and a binary value, use --format tsv"
@@ -298,14 +286,14 @@ impl ImportArgs {
                 "the input was not written by `quorate export`; use --key FIELD to select the \
                  field that contains the key"
             }
-            (LineFormat::Jsonl, _) if !self.number.is_empty() => {
+            (LineFormat::Jsonl, _) if !self.input.number_columns.is_empty() => {
                 "--number applies only to csv and tsv, because JSON lines are stored unchanged; \
                  nothing was imported"
             }
             (LineFormat::Csv, None) => "csv needs --key COLUMN, the column that contains the key",
             _ => return Ok(format),
         };
-        Err(Failure::usage(problem))
+        Err(BulkError::invalid(problem))
     }
 }
 
@@ -316,15 +304,15 @@ fn file_size_and_mtime(file: Option<&File>) -> Option<(u64, SystemTime)> {
 }
 
 /// Opens the input. For a regular file, which can be reread, also returns a second handle.
-fn open_input(path: &Path) -> Result<(Box<dyn BufRead + Send>, Option<File>), Failure> {
+fn open_input(path: &Path) -> Result<(Box<dyn BufRead + Send>, Option<File>), BulkError> {
     if path.as_os_str() == "-" {
         return Ok((Box::new(BufReader::new(std::io::stdin())), None));
     }
-    let problem = |error| Failure::usage(format!("{}: {error}", path.display()));
+    let problem = |error| BulkError::invalid(format!("{}: {error}", path.display()));
     let file = File::open(path).map_err(problem)?;
     let metadata = file.metadata().map_err(problem)?;
     if metadata.is_dir() {
-        return Err(Failure::usage(format!("{} is a directory", path.display())));
+        return Err(BulkError::invalid(format!("{} is a directory", path.display())));
     }
     let again = metadata.is_file().then(|| file.try_clone()).transpose()?;
     Ok((Box::new(BufReader::with_capacity(1 << 16, file)), again))
@@ -335,10 +323,10 @@ impl ImportRun<'_> {
         &self,
         mut input: Box<dyn BufRead + Send>,
         file: Option<File>,
-    ) -> Result<ImportReport, Failure> {
+    ) -> Result<ImportReport, BulkError> {
         let mut lines = self.args.line_reader(input.fill_buf()?)?;
-        if self.bucket.sorted && self.args.sort.is_none() && !lines.is_export_format() {
-            return Err(Failure::usage(
+        if self.bucket.sorted && self.args.input.sort.is_none() && !lines.is_export_format() {
+            return Err(BulkError::invalid(
                 "the bucket is sorted, so each line needs a sort key; nothing was imported. Select it with \
                  --key FIELD --sort FIELD",
             ));
@@ -351,19 +339,19 @@ impl ImportRun<'_> {
                 6 * Limits::default().total_sibling_bytes_max(self.bucket.siblings_max) + (1 << 20);
         }
         let size = file_size_and_mtime(file.as_ref()).map(|(size, _)| size);
-        let lines = lines.spawn_reader_thread(input);
+        let lines = lines.spawn_reader_thread(self.args.env, input);
         let position = move || Some((file.as_ref()?.stream_position().ok()?, size?));
         self.write_with_progress(lines, source, position).await?;
-        Ok(self.line_import_report())
+        Ok(self.report(None))
     }
 
     async fn import_snapshot(
         &self,
         input: Box<dyn BufRead + Send>,
         file: Option<File>,
-    ) -> Result<ImportReport, Failure> {
+    ) -> Result<ImportReport, BulkError> {
         if self.bucket.mode == Mode::Counter {
-            return Err(Failure::usage(
+            return Err(BulkError::invalid(
                 "a Redis snapshot cannot be imported into a bucket of counters; nothing was \
                  imported. Use a strong bucket, which also supports INCR",
             ));
@@ -372,20 +360,26 @@ impl ImportRun<'_> {
             Some(file) => SnapshotFile::new(file)?,
             None => SnapshotFile::spool_to_temp_file(input).await?,
         };
-        file.check_integrity().await?;
-        let start =
-            ClusterTimeAtStart::fetch_from_cluster(self.client, Instant::now(), self.retry_for)
-                .await?;
-        let database = self.args.db.unwrap_or(0);
-        let (lines, skipped) = file.clone().start_reading_database(database, &self.bucket, start);
+        file.check_integrity(self.args.env).await?;
+        let start = ClusterTimeAtStart::fetch_from_cluster(
+            self.client,
+            Instant::now(),
+            self.args.retry_for,
+        )
+        .await?;
+        let database = self.args.input.database.unwrap_or(0);
+        let (lines, skipped) =
+            file.clone().start_reading_database(self.args.env, database, &self.bucket, start);
         self.write_with_progress(lines, ImportInputKind::Snapshot, move || {
             file.position_and_file_size()
         })
         .await?;
-        Ok(self.snapshot_import_report(skipped.await?))
+        let mut skipped = skipped.await?;
+        skipped.add_expired(self.tally.expired_count());
+        Ok(self.report(Some(skipped)))
     }
 
-    /// Returns the unit for progress messages and the report.
+    /// Returns the unit for progress messages.
     const fn progress_unit(&self, source: ImportInputKind) -> &'static str {
         match source {
             ImportInputKind::Values | ImportInputKind::Export => "lines",
@@ -400,40 +394,37 @@ impl ImportRun<'_> {
         lines: mpsc::Receiver<LineResult>,
         source: ImportInputKind,
         position: impl Fn() -> Option<(u64, u64)> + Send + 'static,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BulkError> {
         let client = self.client;
         let tally = &self.tally;
         let unit = self.progress_unit(source);
         // Remove any interrupted restore's checkpoint, because the bucket will now contain other data too.
-        UnfinishedRestoreMarker::write_or_delete_marker(client, &self.bucket, None).await;
+        UnfinishedRestoreMarker::write_or_delete_marker(self.args.env, client, &self.bucket, None)
+            .await;
         let (counts, lines_read) = (tally.clone(), self.lines_read.clone());
-        let progress = ProgressDisplayTask::start_display(tally.clone(), unit, move || {
-            // The reader is thousands of lines ahead, so scale its position by the share of finished lines.
-            let (bytes, size) = position()?;
-            let ended = counts.done_count() + counts.failed_count();
-            let read = lines_read.load(Ordering::Relaxed).max(1);
-            let written = u128::from(bytes) * u128::from(ended) / u128::from(read);
-            Some((u64::try_from(written).ok()?, size))
-        });
+        let progress =
+            ProgressDisplayTask::start_display(self.args.env, tally.clone(), unit, move || {
+                // The reader is thousands of lines ahead, so scale its position by the share of finished lines.
+                let (bytes, size) = position()?;
+                let ended = counts.done_count() + counts.failed_count();
+                let read = lines_read.load(Ordering::Relaxed).max(1);
+                let written = u128::from(bytes) * u128::from(ended) / u128::from(read);
+                Some((u64::try_from(written).ok()?, size))
+            });
         let worker = Arc::new(ImportWorker::new(
             client.clone(),
             &self.bucket,
             source,
-            // A swap fills an empty version of the bucket, in which only its own lines can be replaced.
-            if self.args.replace || self.args.swap {
-                DifferentValue::Replace
-            } else {
-                DifferentValue::Keep
-            },
-            self.args.key.iter().chain(&self.args.sort).cloned().collect(),
-            self.retry_for,
+            if self.args.replace { DifferentValue::Replace } else { DifferentValue::Keep },
+            self.args.input.key.iter().chain(&self.args.input.sort).cloned().collect(),
+            self.args.retry_for,
             tally.clone(),
         ));
         let stuck = detect_full_disk_stall(client, tally, RESUME_ADVICE);
         let ended = tokio::select! {
             biased;
             ended = dispatch::write_all_lines(self, &worker, lines) => ended,
-            failure = stuck, if self.retry_for.is_none() => Err(failure),
+            failure = stuck, if self.args.retry_for.is_none() => Err(failure),
         };
         progress.stop_display().await;
         ended.map_err(|mut failure| {
@@ -446,75 +437,18 @@ impl ImportRun<'_> {
         check_bucket_not_dropped(client, &self.bucket).await
     }
 
-    fn snapshot_import_report(&self, mut skipped: SkippedEntries) -> ImportReport {
+    fn report(&self, skipped: Option<SkippedEntries>) -> ImportReport {
         let tally = &self.tally;
-        let seconds = self.began.elapsed().as_secs_f64();
-        skipped.add_expired(tally.expired_count());
-        let imported = tally.done_count() - tally.expired_count();
-        let failed = tally.failed_count();
-        let failures: Vec<Failure> =
-            tally.failures().into_iter().map(|(_, failure)| failure).collect();
-        let errors = failures
-            .iter()
-            .map(|failure| json!({ "code": failure.code.as_str(), "message": failure.message }));
-        let json = json!({
-            "bucket": self.bucket.name, "imported": imported, "failed": failed,
-            "seconds": (seconds * 1e3).round() / 1e3, "errors": errors.collect::<Value>(),
-            "left_out": skipped.to_json(&self.bucket),
-        });
-        let unit = self.progress_unit(ImportInputKind::Snapshot);
-        let mut text =
-            vec![format!("imported {imported} {unit} in {seconds:.1} s, {failed} failed")];
-        text.extend(failures.iter().map(|failure| format!("  {failure}")));
-        if (failures.len() as u64) < failed {
-            text.push(format!("  and {} more", failed - failures.len() as u64));
+        ImportReport {
+            bucket: self.bucket.clone(),
+            took: self.began.elapsed(),
+            done: tally.done_count(),
+            expired: tally.expired_count(),
+            replaced: tally.replaced_count(),
+            is_replaced_lower_bound: tally.done_count() > DUPLICATE_CHECK_KEYS_MAX as u64,
+            failed: tally.failed_count(),
+            failures: tally.failures(),
+            skipped,
         }
-        text.extend(skipped.to_text(&self.bucket));
-        let incomplete = skipped.skipped_any_live_key().then_some(ErrorCode::InvalidArgument);
-        let code = failures.first().map(|failure| failure.code).or(incomplete);
-        let exit_code = code.map_or(0, ErrorCode::exit_code);
-        ImportReport { json, text, exit_code }
-    }
-
-    fn line_import_report(&self) -> ImportReport {
-        let tally = &self.tally;
-        let took = self.began.elapsed();
-        let imported = tally.done_count();
-        let failed = tally.failed_count();
-        let replaced = tally.replaced_count();
-        let expired = tally.expired_count();
-        let failures = tally.failures();
-        let exit_code = failures.first().map_or(0, |(_, failure)| failure.code.exit_code());
-        let errors: Vec<Value> = failures
-            .iter()
-            .map(|(line, failure)| {
-                json!({
-                    "line": line, "code": failure.code.as_str(), "message": failure.message,
-                })
-            })
-            .collect();
-        let json = json!({
-            "bucket": self.bucket.name, "imported": imported, "failed": failed, "replaced": replaced,
-            "expired": expired, "seconds": (took.as_secs_f64() * 1e3).round() / 1e3, "errors": errors,
-        });
-        let mut text = vec![format!(
-            "imported {imported} lines in {:.1} s, {failed} failed",
-            took.as_secs_f64()
-        )];
-        if replaced != 0 {
-            let at_least =
-                if imported > DUPLICATE_CHECK_KEYS_MAX as u64 { "at least " } else { "" };
-            text.push(format!(
-                "  {at_least}{replaced} of them replaced an earlier line with the same key"
-            ));
-        }
-        if expired != 0 {
-            text.push(format!("  {expired} of them had expired, and changed nothing"));
-        }
-        text.extend(failures.iter().map(|(line, failure)| format!("  line {line}: {failure}")));
-        if (failures.len() as u64) < failed {
-            text.push(format!("  and {} more", failed - failures.len() as u64));
-        }
-        ImportReport { json, text, exit_code }
     }
 }

@@ -1,18 +1,28 @@
 //! Counts the progress and the failures of a bulk command.
 
 use std::sync::{
-    Mutex, PoisonError,
+    Arc, Mutex, PoisonError,
     atomic::{AtomicU64, Ordering},
 };
 
-use crate::failure::Failure;
+use crate::error::BulkError;
 
 /// The maximum number of failures reported individually.
 const FAILURES_SHOWN: usize = 10;
 
+/// The progress of a long step.
+pub struct Progress {
+    /// What has been done so far.
+    pub counters: Arc<ProgressCounters>,
+    /// The name of the counted items, such as "keys".
+    pub unit: &'static str,
+    /// Returns the finished and the total amount of work, if the total is known.
+    pub completion: Box<dyn Fn() -> Option<(u64, u64)> + Send>,
+}
+
 /// The counters that the tasks of one command share.
 #[derive(Debug, Default)]
-pub(crate) struct ProgressCounters {
+pub struct ProgressCounters {
     done: AtomicU64,
     /// The number of imported lines whose key also appeared in an earlier line.
     replaced: AtomicU64,
@@ -20,13 +30,14 @@ pub(crate) struct ProgressCounters {
     expired: AtomicU64,
     failed: AtomicU64,
     /// The first failures, each with the number of its line.
-    failures: Mutex<Vec<(u64, Failure)>>,
+    failures: Mutex<Vec<(u64, BulkError)>>,
     /// Why the last failed request failed, for the progress display. Cleared by a success.
     last_error: Mutex<Option<String>>,
 }
 
 impl ProgressCounters {
-    pub(crate) fn done_count(&self) -> u64 {
+    /// The number of finished items.
+    pub fn done_count(&self) -> u64 {
         self.done.load(Ordering::Relaxed)
     }
 
@@ -42,14 +53,15 @@ impl ProgressCounters {
         self.expired.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn failures(&self) -> Vec<(u64, Failure)> {
+    pub(crate) fn failures(&self) -> Vec<(u64, BulkError)> {
         let failures = self.failures.lock();
         let mut failures = failures.unwrap_or_else(PoisonError::into_inner).clone();
         failures.sort_by_key(|(line, _)| *line);
         failures
     }
 
-    pub(crate) fn last_error(&self) -> Option<String> {
+    /// Why the last request failed, unless an item was finished since.
+    pub fn last_error(&self) -> Option<String> {
         let last_error = self.last_error.lock();
         last_error.unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -58,7 +70,8 @@ impl ProgressCounters {
         *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = why;
     }
 
-    pub(crate) fn add_done(&self, count: u64) {
+    /// Counts finished items.
+    pub fn add_done(&self, count: u64) {
         self.done.fetch_add(count, Ordering::Relaxed);
         self.set_last_error(None);
     }
@@ -71,12 +84,12 @@ impl ProgressCounters {
         self.expired.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn add_failure(&self, line: u64, failure: &Failure) {
+    pub(crate) fn add_failure(&self, line: u64, failure: &BulkError) {
         self.add_failures(1, line, failure);
     }
 
     /// Counts several lines that failed alike, and reports only `line`.
-    pub(crate) fn add_failures(&self, count: u64, line: u64, failure: &Failure) {
+    pub(crate) fn add_failures(&self, count: u64, line: u64, failure: &BulkError) {
         self.failed.fetch_add(count, Ordering::Relaxed);
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         if failures.len() < FAILURES_SHOWN {

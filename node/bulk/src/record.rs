@@ -9,10 +9,12 @@ mod writer;
 
 pub(crate) use self::{
     coverage::{ScanCoverage, UNREACHABLE_TIMEOUT},
-    json_line::{BulkRecord, BulkSibling, RECORD_LINE_BYTES_MAX, decode_key},
-    scan::{BucketScan, ValuePage, ValueSummary, bucket_id, check_bucket_not_dropped},
-    writer::{
-        ClusterTimeAtStart, RecordWriteOutcome, RecordWriter, WritePurpose, build_restore_request,
-        counter::CounterExpiry, parse_counter,
-    },
+    json_line::{RECORD_LINE_BYTES_MAX, decode_key},
+    scan::{ValueSummary, bucket_id},
+    writer::{RecordWriteOutcome, RecordWriter, WritePurpose, counter::CounterExpiry},
+};
+pub use self::{
+    json_line::{BulkRecord, BulkSibling},
+    scan::{BucketScan, ValuePage, check_bucket_not_dropped},
+    writer::{ClusterTimeAtStart, build_restore_request, parse_counter},
 };

@@ -14,7 +14,10 @@ use quorate_client::{Client, raw};
 use quorate_wire::{BucketInfo, ErrorCode};
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::{failure::Failure, files::state_dir};
+use crate::{
+    environment::Environment,
+    error::{BulkError, ErrorKind},
+};
 
 /// The marker file of an unfinished restore. It is best-effort: the restore also runs without it.
 #[derive(Debug, Default)]
@@ -28,11 +31,12 @@ pub(super) struct UnfinishedRestoreMarker {
 impl UnfinishedRestoreMarker {
     /// Marks the bucket as partly restored from `input`. `None` removes the marker file.
     pub(super) async fn write_or_delete_marker(
+        env: &dyn Environment,
         client: &Client,
         bucket: &BucketInfo,
         input: Option<&str>,
     ) -> Self {
-        let file = marker_path(client, bucket).await.and_then(|path| {
+        let file = marker_path(env, client, bucket).await.and_then(|path| {
             let Some(input) = input else {
                 let _ = fs::remove_file(path);
                 return None;
@@ -47,20 +51,21 @@ impl UnfinishedRestoreMarker {
 
     /// True if a restore of `input` into the bucket was started, did not finish, and is no longer running.
     pub(super) async fn was_restore_interrupted(
+        env: &dyn Environment,
         client: &Client,
         bucket: &BucketInfo,
         input: &str,
     ) -> bool {
-        marker_path(client, bucket).await.is_some_and(|path| {
+        marker_path(env, client, bucket).await.is_some_and(|path| {
             fs::read_to_string(&path).is_ok_and(|text| text.starts_with(&hash_input_id(input)))
                 && File::open(path).is_ok_and(|file| file.try_lock().is_ok())
         })
     }
 
     /// Keeps the checkpoint after the command ends, if this failure is temporary.
-    pub(super) fn keep_if_transient_failure(&self, failure: &Failure) {
+    pub(super) fn keep_if_transient_failure(&self, failure: &BulkError) {
         if matches!(
-            failure.code,
+            failure.code(),
             ErrorCode::Unavailable | ErrorCode::Overloaded | ErrorCode::UnknownOutcome
         ) {
             self.had_transient_failure.store(true, Ordering::Relaxed);
@@ -87,11 +92,12 @@ impl ImportLock {
     /// The hash of the first key identifies the input, so that this works for pipes, and parts of a data set
     /// can still be imported in parallel. Returns `None` if the state directory is unusable.
     pub(super) async fn acquire(
+        env: &dyn Environment,
         client: &Client,
         bucket: &BucketInfo,
         first_key_hash: u64,
-    ) -> Result<Option<Self>, Failure> {
-        let Some(mut path) = marker_path(client, bucket).await else {
+    ) -> Result<Option<Self>, BulkError> {
+        let Some(mut path) = marker_path(env, client, bucket).await else {
             return Ok(None);
         };
         path.set_extension(format!("{first_key_hash:x}"));
@@ -101,7 +107,7 @@ impl ImportLock {
         if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
             let message = "another import into this bucket began with the same key and is still \
                 running; nothing was imported. Wait for it to finish";
-            return Err(Failure::new(ErrorCode::Conflict, message));
+            return Err(BulkError::new(ErrorKind::Conflict, message));
         }
         Ok(Some(Self { path, _file: file }))
     }
@@ -119,8 +125,12 @@ fn hash_input_id(input: &str) -> String {
 
 /// Returns the marker file's path, which is unique to the cluster and the bucket id, so a recreated bucket
 /// has a new one. `None` if the id is unknown.
-async fn marker_path(client: &Client, bucket: &BucketInfo) -> Option<PathBuf> {
+async fn marker_path(
+    env: &dyn Environment,
+    client: &Client,
+    bucket: &BucketInfo,
+) -> Option<PathBuf> {
     let seed = raw::ring(client).await.ok()?.ring.seed();
     let name = format!("load-{seed:x}-{:x}", bucket.id?);
-    Some(state_dir()?.join(name))
+    Some(env.state_directory()?.join(name))
 }

@@ -6,7 +6,7 @@ use quorate_wire::{Cause, ErrorCode};
 use tokio::time::{Instant, sleep};
 
 use super::progress_counters::ProgressCounters;
-use crate::failure::Failure;
+use crate::error::BulkError;
 
 /// The shortest pause between attempts. The client library also retries within each attempt.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -42,8 +42,8 @@ impl<'a> Backoff<'a> {
     }
 
     /// Waits before the next attempt, or returns the failure if another attempt is pointless.
-    pub(crate) async fn on_error(&mut self, failure: Failure) -> Result<(), Failure> {
-        let code = failure.code;
+    pub(crate) async fn on_error(&mut self, failure: BulkError) -> Result<(), BulkError> {
+        let code = failure.code();
         self.internal_errors += u32::from(code == ErrorCode::Internal);
         self.unknown_bucket_errors += u32::from(code == ErrorCode::UnknownBucket);
         let is_retryable = matches!(
@@ -58,7 +58,10 @@ impl<'a> Backoff<'a> {
 
     /// Waits before the next attempt, whatever the error code. Returns the failure if the time is
     /// up.
-    pub(crate) async fn wait_before_retry(&mut self, mut failure: Failure) -> Result<(), Failure> {
+    pub(crate) async fn wait_before_retry(
+        &mut self,
+        mut failure: BulkError,
+    ) -> Result<(), BulkError> {
         let spent = self.began.elapsed() + self.pause;
         if self.retry_for.is_some_and(|retry_for| spent > retry_for) {
             // Keep the advice to lower the read quorum, because some bulk commands have `--r`.
@@ -76,10 +79,10 @@ impl<'a> Backoff<'a> {
 
 /// Removes the advice for single requests from an error message. A bulk command retries by itself,
 /// and has no options for quorums or operation ids.
-fn strip_retry_advice(failure: &Failure) -> &str {
-    let is_for_single_requests = failure.code == ErrorCode::UnknownOutcome
+fn strip_retry_advice(failure: &BulkError) -> &str {
+    let is_for_single_requests = failure.code() == ErrorCode::UnknownOutcome
         || matches!(failure.cause, Some(Cause::ReadQuorum | Cause::Quorum));
-    let problem = failure.problem.as_deref().filter(|_| is_for_single_requests);
+    let problem = failure.problem().filter(|_| is_for_single_requests);
     problem.unwrap_or(&failure.message)
 }
 
@@ -92,7 +95,7 @@ mod tests {
         let tally = ProgressCounters::default();
         let mut backoff = Backoff::new(&tally, None);
         for attempt in 1..=UNKNOWN_BUCKET_ERRORS_MAX {
-            let result = backoff.on_error(Failure::new(ErrorCode::UnknownBucket, "")).await;
+            let result = backoff.on_error(BulkError::new(crate::ErrorKind::NoBucket, "")).await;
             assert_eq!(result.is_ok(), attempt < UNKNOWN_BUCKET_ERRORS_MAX);
         }
     }

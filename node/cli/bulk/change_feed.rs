@@ -10,11 +10,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use quorate_bulk::record::BulkRecord;
 use quorate_client::{Client, Cursor, Retry, raw};
 use quorate_wire::{ErrorCode, FeedPart, FeedReply, Name};
 use serde_json::value::RawValue;
 
-use super::record::BulkRecord;
 use crate::{
     failure::Failure,
     terminal::{

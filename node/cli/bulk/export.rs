@@ -7,8 +7,11 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use quorate_client::{Client, raw};
+use quorate_bulk::{
+    ProgressCounters,
+    record::{BucketScan, BulkRecord, check_bucket_not_dropped},
+};
+use quorate_client::Client;
 use quorate_view::{
     data::{BucketKeyView, ValueView},
     quoting::format_key,
@@ -16,10 +19,6 @@ use quorate_view::{
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use super::{
-    progress_counters::ProgressCounters,
-    record::{BucketScan, BulkRecord, ScanCoverage, UNREACHABLE_TIMEOUT, check_bucket_not_dropped},
-};
 use crate::{
     failure::Failure,
     terminal::output::{CommandOutput, print_to_stderr},
@@ -81,22 +80,12 @@ impl ExportArgs {
                 "tsv has no column for sort keys; export this bucket as jsonl",
             ));
         }
-        let timeout = retry_for.unwrap_or(UNREACHABLE_TIMEOUT);
-        let coverage = ScanCoverage::plan(client, &bucket, timeout).await?;
         let mut gap = None;
-        let mut pages = BucketScan::new(
-            client,
-            &bucket,
-            raw::ring(client).await?.ring.seed(),
-            coverage,
-            retry_for,
-            Bytes::new(),
-            &tally,
-        )?;
+        let mut pages = BucketScan::start(client, &bucket, retry_for, &tally).await?;
         out.begin_item_stream();
         while let Some(page) = pages.next().await? {
             if let Some((_, failure)) = page.corrupt.into_iter().next() {
-                return Err(failure);
+                return Err(failure.into());
             }
             gap = page.gap;
             for record in &page.records {

@@ -13,6 +13,7 @@ use std::{
     path::Path,
 };
 
+use quorate_bulk::files::replace_file;
 use quorate_client::{Client, Context};
 use quorate_view::{
     quoting::{format_key_and_sort, quote_shell_argument},
@@ -21,11 +22,7 @@ use quorate_view::{
 use quorate_wire::{ErrorCode, Name};
 
 use super::key_args::Target;
-use crate::{
-    failure::Failure,
-    files::{replace_file, state_dir},
-    terminal::program::program_path,
-};
+use crate::{failure::Failure, files::state_dir, terminal::program::program_path};
 
 /// When the file of remembered causal contexts reaches this many bytes, it is rewritten and cut to half.
 const CONTEXT_FILE_BYTES_MAX: usize = 64 << 10;

@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use quorate_bulk::files::replace_file;
 use quorate_ring::{DEFAULT_SITE_NAME, Member, ShardCount, SiteCounts};
 use quorate_server::{
     config::{EngineSetting, MemberConfig},
@@ -27,7 +28,6 @@ use super::{
 };
 use crate::{
     failure::Failure,
-    files::replace_file,
     node_setup::{
         dev_options::DevTopology,
         pki,

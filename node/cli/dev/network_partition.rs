@@ -8,10 +8,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use quorate_bulk::files::replace_file;
 use quorate_server::simulated_network::partition::{FILE_CACHE_TTL, PartitionSides};
 
 use super::node::{DevNode, group_by_site};
-use crate::{failure::Failure, files::replace_file};
+use crate::failure::Failure;
 
 /// The name of the file, in the dev cluster's directory, that describes the simulated network partitions.
 pub(super) const NETWORK_PARTITION_FILE: &str = "cut";

@@ -3,8 +3,8 @@
 use std::{path::PathBuf, time::Duration};
 
 use quorate_ring::{ShardCount, SiteCounts};
-use quorate_server::config::{EngineSetting, build_info::missing_feature_message};
-use quorate_view::text_formats::{parse_cors_origin, parse_duration};
+use quorate_server::config::EngineSetting;
+use quorate_view::text_formats::{missing_feature_message, parse_cors_origin, parse_duration};
 
 use crate::help_examples::examples;
 

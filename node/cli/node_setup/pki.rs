@@ -14,6 +14,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use quorate_bulk::files::replace_file;
 use quorate_client::tls::{Identity, Role, has_private_permissions};
 use quorate_runtime::message;
 use quorate_server::access::bearer_token::{Claims, IssuedToken, SigningKey};
@@ -32,7 +33,6 @@ use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate, X509Name}
 
 use crate::{
     failure::Failure,
-    files::replace_file,
     terminal::output::{OutputFormat, print_line, print_to_stderr},
 };
 

@@ -18,13 +18,13 @@ use std::{
     time::Duration,
 };
 
+use quorate_bulk::files::replace_file;
 use quorate_server::access::bearer_token::SigningKey;
 use quorate_view::text_formats::{hex, parse_duration};
 
 use super::pki::{self, CertificateAuthority, TrustedCaCertificate};
 use crate::{
     failure::Failure,
-    files::replace_file,
     help_examples::examples,
     terminal::output::{OutputFormat, print_to_stderr},
 };

@@ -23,9 +23,6 @@ use serde_json::{json, value::RawValue};
 
 use crate::failure::{Failure, MESSAGE_BYTES_MAX};
 
-/// The maximum size of the text from a file that a message quotes.
-pub(crate) const QUOTED_BYTES_MAX: usize = 512;
-
 static IS_STDOUT_TERMINAL: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
 
 /// The format of a command's output.

@@ -139,6 +139,14 @@ pub fn parse_cors_origin(text: &str) -> Result<String, String> {
     ))
 }
 
+/// Returns the error text for using `capability` in a binary that lacks the Cargo feature `feature`.
+pub fn missing_feature_message(capability: &str, feature: &str) -> String {
+    format!(
+        "this binary was built without {capability}; use a released package, or build it with \
+         `cargo build --release --features {feature}`"
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -13,19 +13,25 @@
 use std::{fs, io::Write as _, path::Path};
 
 use flate2::{Compression, write::GzEncoder};
-use quorate_node::{read_backup_offline, read_import_offline};
+use quorate_bulk::{
+    backup::read_backup_offline,
+    import::{InputOptions, LineFormat, offline_read::read_import_offline},
+};
 
 use crate::redis;
 
-const IMPORT_OPTIONS: [&str; 8] = [
-    "",
-    "--key id",
-    "--key /a/0/b --sort s --sort-width 4",
-    "--format jsonl",
-    "--format tsv",
-    "--format tsv --key id --sort s",
-    "--format csv --key id",
-    "--format csv --key id --sort s --sort-width 4 --number n",
+/// The format, the key's field, the sort key's field, and the width of sort keys.
+type ImportOptions = (Option<LineFormat>, Option<&'static str>, Option<&'static str>, Option<u8>);
+
+const IMPORT_OPTIONS: [ImportOptions; 8] = [
+    (None, None, None, None),
+    (None, Some("id"), None, None),
+    (None, Some("/a/0/b"), Some("s"), Some(4)),
+    (Some(LineFormat::Jsonl), None, None, None),
+    (Some(LineFormat::Tsv), None, None, None),
+    (Some(LineFormat::Tsv), Some("id"), Some("s"), None),
+    (Some(LineFormat::Csv), Some("id"), None, None),
+    (Some(LineFormat::Csv), Some("id"), Some("s"), Some(4)),
 ];
 const COMPRESSED: u8 = 8;
 
@@ -51,9 +57,19 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
         b'm' => return read_backup(&[("backup.json", rest)]).map(drop),
         b'b' | b'c' | b'i' | b'z' => read_record_file(kind, rest)?,
         _ => {
-            let options = IMPORT_OPTIONS[usize::from(kind) % IMPORT_OPTIONS.len()];
+            let (format, key, sort, sort_width) =
+                IMPORT_OPTIONS[usize::from(kind) % IMPORT_OPTIONS.len()];
+            let has_numbers = format == Some(LineFormat::Csv) && sort.is_some();
+            let options = InputOptions {
+                format,
+                key: key.map(str::to_owned),
+                sort: sort.map(str::to_owned),
+                sort_width,
+                number_columns: has_numbers.then(|| "n".to_owned()).into_iter().collect(),
+                database: None,
+            };
             let file = if kind & COMPRESSED == 0 { rest.to_vec() } else { compress(rest) };
-            read_import_offline(&options.split_whitespace().collect::<Vec<_>>(), file)?
+            read_import_offline(options, file)?
         }
     };
     (records > 0).then_some(())

@@ -8,8 +8,8 @@ use quorate_wire::{AccessChange, AccessRules, ErrorCode, Grant, Subject};
 use serde::Serialize;
 
 use crate::{
-    failure::Failure, progress_counters::ProgressCounters, restore_marker::UnfinishedRestoreMarker,
-    retry::Backoff, terminal::output::print_to_stderr,
+    environment::Environment, error::BulkError, progress_counters::ProgressCounters,
+    restore_marker::UnfinishedRestoreMarker, retry::Backoff,
 };
 
 /// How long a request is retried, unless `--timeout` is given.
@@ -25,9 +25,11 @@ pub(super) enum RulesToRestore {
 
 /// The grants and revocations that a restore will apply, and warnings about the skipped ones.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct AccessRestorePlan {
-    changes: Vec<AccessChange>,
-    pub(super) warnings: Vec<String>,
+pub struct AccessRestorePlan {
+    /// The changes, revocations first.
+    pub changes: Vec<AccessChange>,
+    /// What the operator should check.
+    pub warnings: Vec<String>,
     /// Marks an unfinished restore, whose missing grants would otherwise look deliberately removed.
     #[serde(skip)]
     pub(super) checkpoint: UnfinishedRestoreMarker,
@@ -35,16 +37,17 @@ pub(super) struct AccessRestorePlan {
 
 /// Returns the cluster's access rules. Warns and returns `None` if this user may not read them.
 pub(super) async fn fetch_access_rules(
+    env: &dyn Environment,
     client: &Client,
     retry_for: Option<Duration>,
-) -> Result<Option<AccessRules>, Failure> {
+) -> Result<Option<AccessRules>, BulkError> {
     let tally = ProgressCounters::default();
     let mut backoff = Backoff::new(&tally, retry_for.or(Some(DEFAULT_RETRY_TIMEOUT)));
     loop {
         match client.admin().access().await {
             Ok(reply) => return Ok(Some(reply.rules)),
             Err(error) if error.code() == ErrorCode::Denied => {
-                print_to_stderr(
+                env.note(
                     "warning: grants and revocations are left out, because reading them needs the role admin",
                 );
                 return Ok(None);
@@ -54,7 +57,8 @@ pub(super) async fn fetch_access_rules(
     }
 }
 
-pub(super) fn revoked_subjects(rules: &AccessRules) -> impl Iterator<Item = Subject> {
+/// Returns all revoked users and credentials.
+pub fn revoked_subjects(rules: &AccessRules) -> impl Iterator<Item = Subject> {
     let users = rules.revoked_users.iter().cloned().map(Subject::User);
     users.chain(rules.revoked_credentials.iter().copied().map(Subject::Credential))
 }
@@ -122,7 +126,7 @@ impl AccessRestorePlan {
         &mut self,
         client: &Client,
         retry_for: Option<Duration>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BulkError> {
         let tally = ProgressCounters::default();
         let mut unconfirmed = Vec::new();
         for change in &self.changes {
@@ -149,22 +153,5 @@ impl AccessRestorePlan {
             ));
         }
         Ok(())
-    }
-
-    /// Describes the changes. `would` precedes the verb in a dry run.
-    pub(super) fn describe_changes(&self, would: &str) -> Vec<String> {
-        let lines = self.changes.iter().filter_map(|change| match change {
-            AccessChange::Revoke { subject, .. } => {
-                Some(format!("access: {subject} {would}revoked"))
-            }
-            AccessChange::Grant { user, grant } if *grant == Grant::default() => {
-                Some(format!("access: user {user:?} {would}confined to no bucket"))
-            }
-            AccessChange::Grant { user, .. } => {
-                Some(format!("access: grant of {user} {would}restored"))
-            }
-            AccessChange::Reinstate(_) => None,
-        });
-        lines.collect()
     }
 }

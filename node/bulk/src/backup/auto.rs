@@ -1,4 +1,4 @@
-//! `quorate backup --auto`: chooses the next backup of a series.
+//! Chooses the next backup of a series.
 //!
 //! It resumes or builds on the newest backup only, whose chain `prune` always keeps.
 
@@ -13,7 +13,7 @@ use quorate_runtime::cluster::buckets::DEFAULT_BUCKET;
 use quorate_wire::ErrorCode;
 
 use super::{
-    folder::{BackupFolder, ReadError},
+    folder::BackupFolder,
     manifest::{Manifest, cluster_instance_id},
     read::check_backup_files_intact,
     restore::bucket_has_keys,
@@ -22,7 +22,7 @@ use super::{
         parse_time_from_backup_name,
     },
 };
-use crate::{failure::Failure, terminal::output::print_to_stderr};
+use crate::error::BulkError;
 
 /// The backup that a command takes or resumes.
 pub(super) struct BackupPlan {
@@ -41,15 +41,14 @@ pub(super) async fn plan_next_backup(
     buckets: &[String],
     full_every: Duration,
     now_ms: u64,
-) -> Result<BackupPlan, Failure> {
+) -> Result<BackupPlan, BulkError> {
     if root.keys.has_encryption_keys() && root.keys.decrypt("", &root.keys.encrypt(&[])?).is_err() {
-        print_to_stderr(
-            "warning: the next --auto will need --identity with a recipient's private key",
-        );
+        root.env
+            .note("warning: the next --auto will need --identity with a recipient's private key");
     }
     root.create_directory()?;
     let series = BackupSeries::read(root)?;
-    series.warn_of_unusable_manifests();
+    series.warn_of_unusable_manifests(root.env);
     check_same_cluster(client, &series).await?;
     let dropped_buckets = confirm_omitted_buckets_dropped(client, &series, buckets).await?;
     let plan = |target, since| BackupPlan { target, since, dropped_buckets };
@@ -94,14 +93,14 @@ pub(super) async fn plan_next_backup(
             Ok(()) if resumes => return Ok(plan(path.join(&newest.name), None)),
             Ok(()) => {
                 let base = newest.folder.name();
-                print_to_stderr(&format!("taking an incremental backup since {base}"));
+                root.env.note(&format!("taking an incremental backup since {base}"));
                 return Ok(plan(target, Some(path.join(&newest.name))));
             }
-            Err(ReadError::Corrupt(failure)) => failure.message,
-            Err(error) => return Err(error.into()),
+            Err(failure) if failure.is_corrupt() => failure.message,
+            Err(failure) => return Err(failure),
         }
     };
-    print_to_stderr(&format!("taking a full backup, because {reason}"));
+    root.env.note(&format!("taking a full backup, because {reason}"));
     Ok(plan(target, None))
 }
 
@@ -110,10 +109,10 @@ async fn confirm_omitted_buckets_dropped(
     client: &Client,
     series: &BackupSeries,
     buckets: &[String],
-) -> Result<Vec<String>, Failure> {
+) -> Result<Vec<String>, BulkError> {
     // The list of buckets hides those that the user may not read. Only the grant `*` matches this name.
     if buckets.is_empty() && bucket_exists(client, "*").await?.is_none() {
-        return Err(Failure::usage(
+        return Err(BulkError::invalid(
             "this credential cannot see all buckets, so the series could omit some. Nothing was \
              written; use a credential that may read all buckets, or name each bucket with --bucket, which \
              leaves out those that are created later",
@@ -128,13 +127,13 @@ async fn confirm_omitted_buckets_dropped(
             Some(false) => dropped.push(name.clone()),
             Some(true) if buckets.is_empty() => {}
             Some(true) => {
-                return Err(Failure::usage(format!(
+                return Err(BulkError::invalid(format!(
                     "this series also covers bucket {name}. Nothing was written; add --bucket {name}, or \
                      start a new series elsewhere"
                 )));
             }
             None => {
-                return Err(Failure::usage(format!(
+                return Err(BulkError::invalid(format!(
                     "this series also covers bucket {name}, which this credential may not read. Nothing was \
                      written; grant access to it, even if it was dropped, or start a new series elsewhere"
                 )));
@@ -145,7 +144,7 @@ async fn confirm_omitted_buckets_dropped(
 }
 
 /// Returns whether a bucket exists, or `None` if the user may not read a bucket of that name.
-pub(super) async fn bucket_exists(client: &Client, name: &str) -> Result<Option<bool>, Failure> {
+pub(super) async fn bucket_exists(client: &Client, name: &str) -> Result<Option<bool>, BulkError> {
     match client.admin().bucket(name).await {
         Ok(_) => Ok(Some(true)),
         Err(error) if error.code() == ErrorCode::UnknownBucket => Ok(Some(false)),
@@ -155,10 +154,10 @@ pub(super) async fn bucket_exists(client: &Client, name: &str) -> Result<Option<
 }
 
 /// Rejects the series of another cluster, so that an empty replacement cannot become the newest backup.
-async fn check_same_cluster(client: &Client, series: &BackupSeries) -> Result<(), Failure> {
+async fn check_same_cluster(client: &Client, series: &BackupSeries) -> Result<(), BulkError> {
     let reject = |backup: &BackupInSeries, problem: &str| {
         let name = backup.folder.name();
-        Err(Failure::usage(format!(
+        Err(BulkError::invalid(format!(
             "{name} {problem}. Nothing was written; start a new series elsewhere"
         )))
     };

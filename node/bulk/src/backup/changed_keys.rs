@@ -19,7 +19,7 @@ use super::{
     read::{BackupChain, DELETION_MARKER_HASH},
     series::elapsed_since_timestamp,
 };
-use crate::{record::ClusterTimeAtStart, terminal::output::print_to_stderr};
+use crate::{environment::Environment, record::ClusterTimeAtStart};
 
 /// Above this many changed keys, listing the whole bucket is no slower and needs less memory.
 const CHANGED_KEYS_MAX: usize = 1_000_000;
@@ -38,6 +38,7 @@ pub(super) async fn current_feed_cursor(client: &Client, bucket: &BucketInfo) ->
 /// Returns the keys that have changed since the newest backup of `chain`, and the new feed cursor. Returns
 /// `None` if the change feed is unusable, in which case the caller must list the whole bucket.
 pub(super) async fn keys_changed_since_backup(
+    env: &dyn Environment,
     client: &Client,
     chain: &BackupChain,
     bucket: &BucketInfo,
@@ -76,7 +77,7 @@ pub(super) async fn keys_changed_since_backup(
             break "the backup could not catch up with it".to_owned();
         }
     };
-    print_to_stderr(&format!(
+    env.note(&format!(
         "the change feed of bucket {name} cannot be used ({why}); listing all its keys instead"
     ));
     None

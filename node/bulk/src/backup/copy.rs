@@ -24,14 +24,13 @@ use super::{
     write::BucketWriter,
 };
 use crate::{
-    failure::Failure,
+    error::{BulkError, ErrorKind},
     progress::ProgressDisplayTask,
     progress_counters::ProgressCounters,
     record::{
         BucketScan, ClusterTimeAtStart, ScanCoverage, UNREACHABLE_TIMEOUT, ValuePage, bucket_id,
         check_bucket_not_dropped,
     },
-    terminal::output::print_to_stderr,
 };
 
 /// The number of pages of records that may wait for the thread that writes the backup's files.
@@ -47,11 +46,12 @@ pub(super) async fn back_up_buckets(
     folder: BackupFolder,
     base_chain: Option<BackupChain>,
     retry_for: Option<Duration>,
-) -> Result<Manifest, Failure> {
+) -> Result<Manifest, BulkError> {
+    let env = folder.env;
     let tally = Arc::new(ProgressCounters::default());
     let position = Arc::new(AtomicU64::new(0));
     let count = manifest.selected_buckets.len() as u64;
-    let progress = ProgressDisplayTask::start_display(tally.clone(), "keys", {
+    let progress = ProgressDisplayTask::start_display(env, tally.clone(), "keys", {
         let position = position.clone();
         move || Some((position.load(Ordering::Relaxed), count << 32))
     });
@@ -80,17 +80,17 @@ pub(super) async fn back_up_buckets(
             if !is_any_bucket_readable(client, others.collect()).await {
                 return Err(failure);
             }
-            print_to_stderr(&format!("warning: bucket {name} is left out: {failure}"));
+            env.note(&format!("warning: bucket {name} is left out: {failure}"));
             // A resumed backup must finish a partly copied bucket before it tries this one again.
             manifest.selected_buckets.sort_by_key(|other| other == name);
             manifest.remove_bucket(&folder, name)?;
         }
-        Ok::<(), Failure>(())
+        Ok::<(), BulkError>(())
     })
     .await;
     progress.stop_display().await;
     copied?;
-    manifest.access = access_rules::fetch_access_rules(client, retry_for).await?;
+    manifest.access = access_rules::fetch_access_rules(env, client, retry_for).await?;
     // A `prune` that listed the series before this backup began does not know that the base is needed.
     if let Some(chain) = &*base_chain
         && let Some((base, _)) = chain.layers.first()
@@ -100,7 +100,7 @@ pub(super) async fn back_up_buckets(
             "the base backup {} was deleted, so this backup is unfinished; take a full backup instead",
             base.name()
         );
-        return Err(Failure::new(ErrorCode::NotFound, message));
+        return Err(BulkError::new(ErrorKind::NoBackup, message));
     }
     manifest.ended = Some(rfc3339(fetch_cluster_time_ms(client, retry_for).await?));
     manifest.save_finished(&folder)?;
@@ -111,7 +111,7 @@ pub(super) async fn back_up_buckets(
 pub(super) async fn fetch_cluster_time_ms(
     client: &Client,
     retry_for: Option<Duration>,
-) -> Result<u64, Failure> {
+) -> Result<u64, BulkError> {
     Ok(ClusterTimeAtStart::fetch_from_cluster(client, Instant::now(), retry_for).await?.now_ms())
 }
 
@@ -125,7 +125,7 @@ async fn is_any_bucket_readable(client: &Client, names: Vec<&String>) -> bool {
 }
 
 /// The outcome of reading a bucket from the cluster, as opposed to that of writing its files.
-type ReadOutcome = Result<(), Failure>;
+type ReadOutcome = Result<(), BulkError>;
 
 /// The task of copying one bucket.
 #[derive(Clone)]
@@ -147,22 +147,22 @@ impl BucketBackupTask {
         manifest: &mut Manifest,
         tally: &ProgressCounters,
         position: &AtomicU64,
-    ) -> Result<ReadOutcome, Failure> {
+    ) -> Result<ReadOutcome, BulkError> {
         loop {
             match self.clone().run(client, manifest, tally, position).await? {
-                Err(failure) if failure.code == ErrorCode::UnknownBucket => {}
+                Err(failure) if failure.code() == ErrorCode::UnknownBucket => {}
                 read => return Ok(read),
             }
             let name = &self.name;
             manifest.remove_bucket(&self.folder, name)?;
             if !client.admin().buckets().await?.iter().any(|bucket| bucket.name == *name) {
-                print_to_stderr(&format!(
-                    "bucket {name} was dropped during the backup and is left out"
-                ));
+                self.folder
+                    .env
+                    .note(&format!("bucket {name} was dropped during the backup and is left out"));
                 manifest.selected_buckets.retain(|chosen| chosen != name);
                 return Ok(Ok(()));
             }
-            print_to_stderr(&format!(
+            self.folder.env.note(&format!(
                 "bucket {name} was swapped or recreated during the backup; copying it again"
             ));
         }
@@ -175,7 +175,7 @@ impl BucketBackupTask {
         manifest: &mut Manifest,
         tally: &ProgressCounters,
         position: &AtomicU64,
-    ) -> Result<ReadOutcome, Failure> {
+    ) -> Result<ReadOutcome, BulkError> {
         let name = self.name.clone();
         let begins = self.progress_start;
         let retry_for = self.retry_for;
@@ -196,7 +196,13 @@ impl BucketBackupTask {
             if coverage.is_feed_enough
                 && let Some(chain) = &*self.base_chain
             {
-                changed = changed_keys::keys_changed_since_backup(client, chain, &bucket).await;
+                changed = changed_keys::keys_changed_since_backup(
+                    self.folder.env,
+                    client,
+                    chain,
+                    &bucket,
+                )
+                .await;
             }
             let cursor = match &changed {
                 Some((_, cursor)) => Some(cursor.clone()),
@@ -252,15 +258,14 @@ impl BucketBackupTask {
                     break;
                 }
             }
-            Ok::<(), Failure>(())
+            Ok::<(), BulkError>(())
         };
         // Wait for the writing thread even if reading failed, because the caller may then delete the
         // files that this thread is writing.
         let read = reading.await;
         let written = writing.await;
-        *manifest =
-            written.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))??;
-        if read.as_ref().is_err_and(|failure| failure.code == ErrorCode::InvalidArgument) {
+        *manifest = written??;
+        if read.as_ref().is_err_and(|failure| failure.code() == ErrorCode::InvalidArgument) {
             // The listing cursor may have been rejected because the bucket was dropped and recreated.
             return Ok(check_bucket_not_dropped(client, &settings).await.and(read));
         }
@@ -271,7 +276,7 @@ impl BucketBackupTask {
         self,
         mut manifest: Manifest,
         mut pages: mpsc::Receiver<ValuePage>,
-    ) -> Result<Manifest, Failure> {
+    ) -> Result<Manifest, BulkError> {
         let name = &self.name;
         let base_entries = self.base_chain.iter().flat_map(|chain| chain.index_entries(name));
         let mut writer = BucketWriter::new(

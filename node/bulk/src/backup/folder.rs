@@ -24,13 +24,12 @@ use std::{
 
 use nix::libc::{ELOOP, O_NOFOLLOW, O_NONBLOCK};
 use quorate_view::quoting::format_key;
-use quorate_wire::ErrorCode;
 
 use super::encryption::EncryptionKeys;
 use crate::{
-    failure::Failure,
+    environment::Environment,
+    error::{BulkError, ErrorKind},
     files::{TEMP_FILE_PREFIX, replace_file},
-    terminal::output::print_to_stderr,
 };
 
 #[cfg(feature = "object-store")]
@@ -47,27 +46,6 @@ const ENCRYPTED_SUFFIX: &str = ".age";
 /// The names in a folder, each with its stored size in bytes.
 pub(super) type FolderListing = BTreeMap<String, u64>;
 
-/// The reason why a file of a backup cannot be used.
-#[derive(Debug)]
-pub(super) enum ReadError {
-    /// The file is malformed, fails its checksum, or is certainly missing.
-    Corrupt(Failure),
-    /// The file may be intact.
-    Unreadable(Failure),
-}
-
-impl From<Failure> for ReadError {
-    fn from(failure: Failure) -> Self {
-        Self::Unreadable(failure)
-    }
-}
-
-impl From<ReadError> for Failure {
-    fn from((ReadError::Corrupt(failure) | ReadError::Unreadable(failure)): ReadError) -> Self {
-        failure
-    }
-}
-
 /// The directory or object store prefix that holds one backup, or a series of backups.
 #[derive(Debug)]
 pub(super) struct BackupFolder {
@@ -79,6 +57,7 @@ pub(super) struct BackupFolder {
     pub(super) keys: Arc<EncryptionKeys>,
     /// How long to retry a request to an object store.
     timeout: Option<Duration>,
+    pub(super) env: &'static dyn Environment,
     /// The suffix of every stored file's name: [`ENCRYPTED_SUFFIX`], or empty.
     suffix: &'static str,
 }
@@ -100,12 +79,12 @@ pub(super) struct BackupLock(
 
 impl BackupFolder {
     /// Opens a backup for reading. Encryption is detected from the manifest's file name.
-    pub(super) fn open(mut self) -> Result<Self, Failure> {
+    pub(super) fn open(mut self) -> Result<Self, BulkError> {
         self.suffix = ENCRYPTED_SUFFIX;
         if !self.has_manifest()? {
             self.suffix = "";
             if self.keys.has_decryption_keys() && self.has_manifest()? {
-                print_to_stderr(&format!(
+                self.env.note(&format!(
                     "warning: {} is not encrypted, so --identity is ignored; if you created this \
                      backup with encryption, somebody has replaced it",
                     self.name
@@ -116,7 +95,7 @@ impl BackupFolder {
     }
 
     /// Opens a backup for writing, and locks it. The backup is encrypted exactly if the keys have recipients.
-    pub(super) fn create(self) -> Result<(Self, BackupLock), Failure> {
+    pub(super) fn create(self) -> Result<(Self, BackupLock), BulkError> {
         let (suffix, other, kind) = if self.keys.has_encryption_keys() {
             (ENCRYPTED_SUFFIX, "", "is not encrypted; choose a new directory")
         } else {
@@ -130,7 +109,7 @@ impl BackupFolder {
         let folder = Self { suffix: other, ..self };
         let lock = folder.lock()?;
         if folder.has_manifest()? {
-            return Err(Failure::usage(format!(
+            return Err(BulkError::invalid(format!(
                 "{} already contains a backup that {kind}",
                 folder.name
             )));
@@ -143,7 +122,8 @@ impl BackupFolder {
         target: &Path,
         keys: Arc<EncryptionKeys>,
         timeout: Option<Duration>,
-    ) -> Result<Self, Failure> {
+        env: &'static dyn Environment,
+    ) -> Result<Self, BulkError> {
         let name = format_key(target.as_os_str().as_encoded_bytes());
         // A mistyped URL such as `s3:/bucket`, or a target of restic, must not become a local directory.
         let text = target.to_string_lossy().to_lowercase();
@@ -152,18 +132,18 @@ impl BackupFolder {
                 .iter()
                 .any(|scheme| text.starts_with(scheme));
         let files = if is_url {
-            open_object_store(target.to_str().unwrap_or_default(), timeout)
-                .map_err(|error| Failure::usage(format!("{name}: {error}")))?
+            open_object_store(target.to_str().unwrap_or_default(), timeout, env)
+                .map_err(|error| BulkError::invalid(format!("{name}: {error}")))?
         } else {
             StorageBackend::Directory(target.to_owned())
         };
         let target = target.to_owned();
-        Ok(Self { target, name, files, keys, timeout, suffix: "" })
+        Ok(Self { target, name, files, keys, timeout, env, suffix: "" })
     }
 
     /// Opens another backup with the same keys and timeout.
-    pub(super) fn open_with_same_settings(&self, target: &Path) -> Result<Self, Failure> {
-        Self::from_path_or_url(target, self.keys.clone(), self.timeout)?.open()
+    pub(super) fn open_with_same_settings(&self, target: &Path) -> Result<Self, BulkError> {
+        Self::from_path_or_url(target, self.keys.clone(), self.timeout, self.env)?.open()
     }
 
     /// Returns a subfolder, which shares this folder's connections.
@@ -182,7 +162,7 @@ impl BackupFolder {
     }
 
     /// Returns the names in this folder. Those of subfolders, but not of links to them, end in a slash.
-    pub(super) fn list(&self) -> Result<FolderListing, Failure> {
+    pub(super) fn list(&self) -> Result<FolderListing, BulkError> {
         let names = match &self.files {
             StorageBackend::Directory(path) => list_directory(path),
             #[cfg(feature = "object-store")]
@@ -195,7 +175,7 @@ impl BackupFolder {
                     // An unused prefix has an empty listing, so the endpoint is probably wrong.
                     None => format!("found no backup in {}, because {error}", self.name),
                 };
-                Failure::new(ErrorCode::NotFound, message)
+                BulkError::new(ErrorKind::NoBackup, message)
             } else {
                 self.io_failure("", &error)
             }
@@ -203,9 +183,9 @@ impl BackupFolder {
     }
 
     /// Detects whether the backup is encrypted, and returns the names of its files without the suffix.
-    pub(super) fn list_backup_files(&mut self) -> Result<FolderListing, Failure> {
+    pub(super) fn list_backup_files(&mut self) -> Result<FolderListing, BulkError> {
         let names = match self.list() {
-            Err(failure) if failure.code == ErrorCode::NotFound => FolderListing::new(),
+            Err(failure) if failure.kind == ErrorKind::NoBackup => FolderListing::new(),
             names => names?,
         };
         let mut manifests = MANIFEST_FILE_NAMES.iter().chain(&[PARTLY_DELETED_MANIFEST]);
@@ -222,7 +202,7 @@ impl BackupFolder {
         MANIFEST_FILE_NAMES.contains(&name.trim_end_matches(ENCRYPTED_SUFFIX))
     }
 
-    pub(super) fn has_manifest(&self) -> Result<bool, Failure> {
+    pub(super) fn has_manifest(&self) -> Result<bool, BulkError> {
         Ok(self.file_size(FINISHED_MANIFEST)?.is_some()
             || self.file_size(UNFINISHED_MANIFEST)?.is_some())
     }
@@ -262,10 +242,10 @@ impl BackupFolder {
     }
 
     /// Creates the directory if necessary, but not its parent, whose absence may mean an unmounted volume.
-    pub(super) fn create_directory(&self) -> Result<(), Failure> {
+    pub(super) fn create_directory(&self) -> Result<(), BulkError> {
         match self.local_directory().map(|path| DirBuilder::new().mode(0o700).create(path)) {
             Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
-                Err(Failure::usage(format!(
+                Err(BulkError::invalid(format!(
                     "the parent directory of {} does not exist; create it, or mount its volume",
                     self.name
                 )))
@@ -278,7 +258,7 @@ impl BackupFolder {
     }
 
     /// Creates the directory if necessary, and locks it. Rejects a non-empty directory without a manifest.
-    fn lock(&self) -> Result<BackupLock, Failure> {
+    fn lock(&self) -> Result<BackupLock, BulkError> {
         let Some(path) = self.local_directory() else {
             return Ok(BackupLock(None));
         };
@@ -297,13 +277,13 @@ impl BackupFolder {
                 Ok(BackupLock(Some(lock)))
             }
             Err(TryLockError::WouldBlock) => {
-                Err(Failure::usage(format!("another backup is being written to {}", self.name)))
+                Err(BulkError::invalid(format!("another backup is being written to {}", self.name)))
             }
             Err(TryLockError::Error(error)) => Err(self.io_failure("lock", &error)),
         }
     }
 
-    fn check_is_empty_or_holds_backup(&self) -> Result<(), Failure> {
+    fn check_is_empty_or_holds_backup(&self) -> Result<(), BulkError> {
         let names = self.list()?;
         let is_ours = |name: &String| Self::is_manifest_name(name);
         // A new file system has `lost+found`, and a killed backup may have left a temporary file.
@@ -311,7 +291,7 @@ impl BackupFolder {
             !["lock", "lost+found/"].contains(&name.as_str()) && !name.starts_with(TEMP_FILE_PREFIX)
         };
         match names.keys().find(other) {
-            Some(other) if !names.keys().any(is_ours) => Err(Failure::usage(format!(
+            Some(other) if !names.keys().any(is_ours) => Err(BulkError::invalid(format!(
                 "{} contains other files, such as {other:?}; choose a new directory",
                 self.name
             ))),
@@ -320,7 +300,7 @@ impl BackupFolder {
     }
 
     /// Returns the size of a file, or `None` if it does not exist.
-    pub(super) fn file_size(&self, file: &str) -> Result<Option<u64>, Failure> {
+    pub(super) fn file_size(&self, file: &str) -> Result<Option<u64>, BulkError> {
         let file = &self.name_with_encryption_suffix(file);
         match &self.files {
             StorageBackend::Directory(path) => match fs::symlink_metadata(path.join(file)) {
@@ -346,7 +326,7 @@ impl BackupFolder {
     }
 
     /// Returns the content of a file, truncated to `bytes_max` stored bytes, or `None` if it does not exist.
-    pub(super) fn read(&self, file: &str, bytes_max: u64) -> Result<Option<Vec<u8>>, ReadError> {
+    pub(super) fn read(&self, file: &str, bytes_max: u64) -> Result<Option<Vec<u8>>, BulkError> {
         let is_manifest = Self::is_manifest_name(file) || file == PARTLY_DELETED_MANIFEST;
         let file = &self.name_with_encryption_suffix(file);
         let read = match &self.files {
@@ -357,23 +337,23 @@ impl BackupFolder {
         match read {
             Ok(Some(bytes)) if self.is_encrypted() => {
                 match self.keys.decrypt(&self.display_path_of_stored_name(file), &bytes) {
-                    // The key is missing or wrong. A key that decrypts the manifest fits all other files.
-                    Err(failure) if is_manifest && failure.code == ErrorCode::InvalidArgument => {
-                        Err(failure.into())
+                    // A key that decrypts the manifest fits all other files.
+                    Err(failure) if !is_manifest => {
+                        Err(BulkError { kind: ErrorKind::Corrupt, ..failure })
                     }
-                    plain => plain.map(Some).map_err(ReadError::Corrupt),
+                    plain => plain.map(Some),
                 }
             }
             Ok(plain) => Ok(plain),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                Err(ReadError::Corrupt(self.io_failure(file, &error)))
+                Err(BulkError { kind: ErrorKind::Corrupt, ..self.io_failure(file, &error) })
             }
-            Err(error) => Err(self.io_failure(file, &error).into()),
+            Err(error) => Err(self.io_failure(file, &error)),
         }
     }
 
     /// Writes a file atomically and durably. Returns the number of bytes stored.
-    pub(super) fn write(&self, file: &str, bytes: &[u8]) -> Result<u64, Failure> {
+    pub(super) fn write(&self, file: &str, bytes: &[u8]) -> Result<u64, BulkError> {
         let file = &self.name_with_encryption_suffix(file);
         let encrypted =
             (self.suffix == ENCRYPTED_SUFFIX).then(|| self.keys.encrypt(bytes)).transpose()?;
@@ -388,7 +368,7 @@ impl BackupFolder {
         Ok(bytes.len() as u64)
     }
 
-    pub(super) fn remove(&self, file: &str) -> Result<(), Failure> {
+    pub(super) fn remove(&self, file: &str) -> Result<(), BulkError> {
         let file = &self.name_with_encryption_suffix(file);
         let removed = match &self.files {
             StorageBackend::Directory(path) => fs::remove_file(path.join(file)),
@@ -413,7 +393,7 @@ impl BackupFolder {
     pub(super) fn delete_backup(
         &self,
         mut files: impl Iterator<Item = String>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BulkError> {
         self.remove(UNFINISHED_MANIFEST)?;
         let [from, to] = [FINISHED_MANIFEST, PARTLY_DELETED_MANIFEST]
             .map(|file| self.name_with_encryption_suffix(file));
@@ -443,7 +423,7 @@ impl BackupFolder {
 
     /// Returns the name under which this backup's manifest refers to an earlier backup. If both
     /// have the same parent directory, the name is relative, so that they can be moved together.
-    pub(super) fn base_backup_reference(&self, base: &Self) -> Result<String, Failure> {
+    pub(super) fn base_backup_reference(&self, base: &Self) -> Result<String, BulkError> {
         let here = self.canonical_path()?;
         let there = base.canonical_path()?;
         let (parent, last) = there.rsplit_once('/').unwrap_or_default();
@@ -453,7 +433,7 @@ impl BackupFolder {
 
     /// Opens a base backup by its [`base_backup_reference`](Self::base_backup_reference). The name comes from
     /// an untrusted manifest, so it must refer to a backup in the same parent directory.
-    pub(super) fn open_base_backup(&self, name: &str) -> Result<Self, Failure> {
+    pub(super) fn open_base_backup(&self, name: &str) -> Result<Self, BulkError> {
         let here = self.canonical_path()?;
         let (parent, _) = here.rsplit_once('/').unwrap_or_default();
         let path = PathBuf::from(format!("{parent}/{name}"));
@@ -468,14 +448,14 @@ impl BackupFolder {
         };
         let escapes = name.contains('/') || matches!(name, "" | "." | "..");
         let Some(files) = files.filter(|_| !escapes) else {
-            return Err(Failure::usage(format!(
+            return Err(BulkError::invalid(format!(
                 "{name:?} does not name a backup in the same parent directory"
             )));
         };
         self.with_location(path, files).open()
     }
 
-    fn canonical_path(&self) -> Result<String, Failure> {
+    fn canonical_path(&self) -> Result<String, BulkError> {
         let Some(path) = self.local_directory() else {
             return Ok(self.target.to_string_lossy().trim_end_matches('/').to_owned());
         };
@@ -483,9 +463,9 @@ impl BackupFolder {
         Ok(whole.display().to_string())
     }
 
-    fn io_failure(&self, file: &str, error: &io::Error) -> Failure {
-        Failure::new(
-            ErrorCode::Internal,
+    fn io_failure(&self, file: &str, error: &io::Error) -> BulkError {
+        BulkError::new(
+            ErrorKind::Io,
             format!("{}: {error}", self.display_path_of_stored_name(file)),
         )
     }
@@ -540,16 +520,21 @@ fn remove_temp_files(dir: &Path) -> io::Result<()> {
 }
 
 #[cfg(feature = "object-store")]
-fn open_object_store(url: &str, timeout: Option<Duration>) -> Result<StorageBackend, String> {
-    ObjectStoreFolder::open(url, timeout).map(StorageBackend::Objects)
+fn open_object_store(
+    url: &str,
+    timeout: Option<Duration>,
+    env: &'static dyn Environment,
+) -> Result<StorageBackend, String> {
+    ObjectStoreFolder::open(url, timeout, env).map(StorageBackend::Objects)
 }
 
 #[cfg(not(feature = "object-store"))]
-fn open_object_store(_: &str, _: Option<Duration>) -> Result<StorageBackend, String> {
-    Err(quorate_server::config::build_info::missing_feature_message(
-        "object stores",
-        "object-store",
-    ))
+fn open_object_store(
+    _: &str,
+    _: Option<Duration>,
+    _: &dyn Environment,
+) -> Result<StorageBackend, String> {
+    Err(quorate_view::text_formats::missing_feature_message("object stores", "object-store"))
 }
 
 #[cfg(test)]
@@ -563,7 +548,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let draft = dir.path().join(format!("{TEMP_FILE_PREFIX}abc"));
         fs::write(&draft, "half").unwrap();
-        let folder = BackupFolder::from_path_or_url(dir.path(), Arc::default(), None).unwrap();
+        let folder =
+            BackupFolder::from_path_or_url(dir.path(), Arc::default(), None, &crate::Silent)
+                .unwrap();
         let (folder, _lock) = folder.create().unwrap();
         assert!(!draft.exists());
         folder.write("file", b"whole").unwrap();

@@ -1,19 +1,19 @@
 //! Selects the keys of a partial restore, and tracks which of them the backup lacks.
 
-use std::{collections::BTreeMap, ffi::OsString};
+use std::{collections::BTreeMap, slice};
 
 use bytes::Bytes;
 use quorate_wire::Name;
 
-/// The options that limit a restore to some keys.
-#[derive(Debug, clap::Args)]
-pub(super) struct KeySelectionArgs {
-    /// Restore only this key, or all items of this collection; may be given several times.
-    #[arg(long, num_args = 1.., requires = "bucket", conflicts_with = "prefix")]
-    key: Vec<OsString>,
-    /// Restore only the keys that start with this prefix.
-    #[arg(long, requires = "bucket")]
-    prefix: Option<OsString>,
+/// The keys to restore.
+#[derive(Clone, Debug)]
+pub enum KeySelection {
+    /// All keys of the buckets.
+    All,
+    /// These keys, or all items of these collections.
+    Keys(Vec<Bytes>),
+    /// The keys that start with these bytes.
+    Prefix(Bytes),
 }
 
 /// The keys or the prefix to restore, and whether each was found. An empty selection matches every key.
@@ -22,18 +22,21 @@ pub(super) struct RestoreKeyFilter {
     prefix_bytes: Option<usize>,
 }
 
-impl KeySelectionArgs {
-    pub(super) const fn selects_only_some_keys(&self) -> bool {
-        !self.key.is_empty() || self.prefix.is_some()
+impl KeySelection {
+    /// False for [`Self::All`].
+    pub const fn selects_only_some_keys(&self) -> bool {
+        !matches!(self, Self::All)
     }
 
     pub(super) fn to_key_filter(&self) -> RestoreKeyFilter {
-        let selected = self.key.iter().chain(&self.prefix);
+        let (selected, prefix_bytes) = match self {
+            Self::All => (&[][..], None),
+            Self::Keys(keys) => (&keys[..], None),
+            Self::Prefix(prefix) => (slice::from_ref(prefix), Some(prefix.len())),
+        };
         RestoreKeyFilter {
-            matched: selected
-                .map(|key| (Bytes::copy_from_slice(key.as_encoded_bytes()), false))
-                .collect(),
-            prefix_bytes: self.prefix.as_ref().map(|prefix| prefix.len()),
+            matched: selected.iter().map(|key| (key.clone(), false)).collect(),
+            prefix_bytes,
         }
     }
 }

@@ -15,11 +15,11 @@ use bytes::Bytes;
 use quorate_ring::Token;
 use quorate_runtime::cluster::buckets::BUCKETS_MAX;
 use quorate_view::escape::{escape_line, needs_escape};
-use quorate_wire::{AccessRules, BucketInfo, ErrorCode, Name};
+use quorate_wire::{AccessRules, BucketInfo, Name};
 use serde::{Deserialize, Serialize};
 
-use super::folder::{BackupFolder, FINISHED_MANIFEST, ReadError, UNFINISHED_MANIFEST};
-use crate::{failure::Failure, terminal::output::QUOTED_BYTES_MAX};
+use super::folder::{BackupFolder, FINISHED_MANIFEST, UNFINISHED_MANIFEST};
+use crate::error::{BulkError, ErrorKind, QUOTED_BYTES_MAX};
 
 /// The version number of the backup format. Increase it for a change that older releases would misread.
 const FORMAT_VERSION: u32 = 1;
@@ -36,7 +36,7 @@ const SUM_OF_COUNTS_MAX: u64 = 1 << 52;
 
 /// The table of contents of a backup.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Manifest {
+pub struct Manifest {
     format: u32,
     /// The version of Quorate that wrote the backup.
     #[serde(rename = "quorate")]
@@ -44,25 +44,28 @@ pub(super) struct Manifest {
     /// A unique id, by which incremental backups refer to this one.
     pub(super) id: String,
     /// The id of the cluster.
-    pub(super) cluster: String,
+    pub cluster: String,
     /// The ring's hash seed. It determines the ring tokens of keys, and so their order in the files.
     pub(super) seed: u32,
-    pub(super) began: String,
+    /// When the backup began, in the format of RFC 3339.
+    pub began: String,
+    /// When it was finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) ended: Option<String>,
+    pub ended: Option<String>,
     /// True if the backup was taken without `--auto`, so that `prune` never deletes it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) named: bool,
     /// The earlier backup that this one builds on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) since: Option<BaseBackupRef>,
+    pub since: Option<BaseBackupRef>,
     /// The public keys to which the files are encrypted. Resuming a backup requires the same keys.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) recipients: Vec<String>,
+    pub recipients: Vec<String>,
     /// The names of all buckets to copy. An interrupted backup continues with the same buckets.
     #[serde(rename = "chosen")]
     pub(super) selected_buckets: Vec<String>,
-    pub(super) buckets: Vec<BucketBackup>,
+    /// The buckets that have been copied.
+    pub buckets: Vec<BucketBackup>,
     /// The buckets of earlier backups in the series that the cluster confirmed to be dropped. `prune` assumes
     /// that any other bucket still exists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -71,36 +74,38 @@ pub(super) struct Manifest {
     /// The grants and revocations when the backup ended. Absent up to release 0.3.0, and if the backup was
     /// taken without the role `admin`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) access: Option<AccessRules>,
+    pub access: Option<AccessRules>,
 }
 
 /// The reference from an incremental backup to its base, the earlier backup that it builds on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct BaseBackupRef {
+pub struct BaseBackupRef {
     /// The base's directory or URL. Only its last component if both backups have the same parent.
-    pub(super) target: String,
+    pub target: String,
     pub(super) id: String,
 }
 
 /// The settings, counts and files of one bucket.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct BucketBackup {
-    pub(super) settings: BucketInfo,
+pub struct BucketBackup {
+    /// The name and the settings.
+    pub settings: BucketInfo,
     /// The number of keys in the bucket, including unchanged keys that are stored only in a base backup.
-    pub(super) keys: u64,
+    pub keys: u64,
     /// The number of keys whose values were read. The other keys were unchanged since the base backup.
     #[serde(rename = "read")]
     pub(super) keys_read: u64,
-    pub(super) siblings: u64,
+    /// The number of values.
+    pub siblings: u64,
     /// The total size of the keys and values in bytes.
-    pub(super) bytes: u64,
+    pub bytes: u64,
     pub(super) files: Vec<RecordAndIndexFiles>,
     /// The keys that the backup lacks because no replica could read them; see [`encode_key_and_sort`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) unreadable: Vec<String>,
     /// Why the backup may lack acknowledged writes of this bucket; absent if it has them all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) gap: Option<String>,
+    pub gap: Option<String>,
     /// Where an interrupted backup of this bucket continues; absent if the bucket is complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "next")]
@@ -131,6 +136,13 @@ pub(super) struct RecordAndIndexFiles {
     pub(super) blake3: String,
     /// The BLAKE3 hash of the index file, which lists the keys.
     pub(super) keys_blake3: String,
+}
+
+impl BucketBackup {
+    /// The number of keys that this backup stores itself, because they have changed since its base.
+    pub fn changed_key_count(&self) -> u64 {
+        self.files.iter().map(|pair| pair.records).sum()
+    }
 }
 
 impl RecordAndIndexFiles {
@@ -204,28 +216,28 @@ impl Manifest {
     }
 
     /// Reads the manifest of a finished backup.
-    pub(super) fn open(folder: &BackupFolder) -> Result<Self, Failure> {
+    pub(super) fn open(folder: &BackupFolder) -> Result<Self, BulkError> {
         let at = folder.name();
         match Self::read(folder, FINISHED_MANIFEST)? {
             Some(manifest) => Ok(manifest),
-            None if Self::read_unfinished(folder)?.is_some() => Err(Failure::usage(format!(
+            None if Self::read_unfinished(folder)?.is_some() => Err(BulkError::invalid(format!(
                 "the backup in {at} is not finished; run `quorate backup {at}` again to finish it"
             ))),
-            None => Err(Failure::new(ErrorCode::NotFound, format!("there is no backup in {at}"))),
+            None => Err(BulkError::new(ErrorKind::NoBackup, format!("there is no backup in {at}"))),
         }
     }
 
     /// Whether the directory has a finished backup.
-    pub(super) fn finished_backup_exists(folder: &BackupFolder) -> Result<bool, Failure> {
+    pub(super) fn finished_backup_exists(folder: &BackupFolder) -> Result<bool, BulkError> {
         Ok(folder.file_size(FINISHED_MANIFEST)?.is_some())
     }
 
     /// Reads the manifest of an interrupted backup, if there is one.
-    pub(super) fn read_unfinished(folder: &BackupFolder) -> Result<Option<Self>, Failure> {
-        Ok(Self::read(folder, UNFINISHED_MANIFEST)?)
+    pub(super) fn read_unfinished(folder: &BackupFolder) -> Result<Option<Self>, BulkError> {
+        Self::read(folder, UNFINISHED_MANIFEST)
     }
 
-    pub(super) fn read(folder: &BackupFolder, name: &str) -> Result<Option<Self>, ReadError> {
+    pub(super) fn read(folder: &BackupFolder, name: &str) -> Result<Option<Self>, BulkError> {
         /// The fields that all formats of the manifest share.
         #[derive(Deserialize)]
         struct FormatHeader {
@@ -239,16 +251,15 @@ impl Manifest {
         let at = folder.display_path(name);
         let corrupt = |error: String| {
             let message = format!("{at} is corrupt: {}", escape_line(error, QUOTED_BYTES_MAX));
-            ReadError::Corrupt(Failure::new(ErrorCode::Internal, message))
+            BulkError::new(ErrorKind::Corrupt, message)
         };
         let FormatHeader { format, checksum } =
             serde_json::from_slice(&bytes).map_err(|error| corrupt(error.to_string()))?;
         if format > FORMAT_VERSION {
-            return Err(Failure::usage(format!(
+            return Err(BulkError::invalid(format!(
                 "{at} has format {format} and was written by a newer release; this release reads \
                  format {FORMAT_VERSION}. Use a newer quorate binary"
-            ))
-            .into());
+            )));
         }
         let rest = bytes.splitn(3, |byte| *byte == b'\n').last().unwrap_or_default();
         if checksum.is_some_and(|checksum| checksum != blake3::hash(rest).to_string()) {
@@ -256,7 +267,7 @@ impl Manifest {
                 "{at} is corrupt: its checksum does not match. If you can repair the file by \
                  hand, also delete the line with the checksum"
             );
-            return Err(ReadError::Corrupt(Failure::new(ErrorCode::Internal, message)));
+            return Err(BulkError::new(ErrorKind::Corrupt, message));
         }
         Self::parse(&bytes).map_err(corrupt).map(Some)
     }
@@ -305,12 +316,12 @@ impl Manifest {
     }
 
     /// Writes the manifest as `unfinished.json`.
-    pub(super) fn save_unfinished(&self, folder: &BackupFolder) -> Result<(), Failure> {
+    pub(super) fn save_unfinished(&self, folder: &BackupFolder) -> Result<(), BulkError> {
         folder.write(UNFINISHED_MANIFEST, &self.to_json()?).map(drop)
     }
 
     /// Writes the manifest as `backup.json`, which marks the backup as finished.
-    pub(super) fn save_finished(&self, folder: &BackupFolder) -> Result<(), Failure> {
+    pub(super) fn save_finished(&self, folder: &BackupFolder) -> Result<(), BulkError> {
         folder.write(FINISHED_MANIFEST, &self.to_json()?)?;
         folder.remove_best_effort(UNFINISHED_MANIFEST);
         Ok(())
@@ -321,7 +332,7 @@ impl Manifest {
         &mut self,
         folder: &BackupFolder,
         bucket: &str,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BulkError> {
         let parts = self.buckets.extract_if(.., |part| part.settings.name == bucket);
         let files: Vec<RecordAndIndexFiles> = parts.flat_map(|part| part.files).collect();
         self.save_unfinished(folder)?;
@@ -334,11 +345,11 @@ impl Manifest {
 
     /// Returns the text of the manifest. Its second line holds the BLAKE3 hash of all following
     /// lines.
-    fn to_json(&self) -> Result<Vec<u8>, Failure> {
+    fn to_json(&self) -> Result<Vec<u8>, BulkError> {
         let json = serde_json::to_string_pretty(self);
-        let json = json.map_err(|error| Failure::usage(error.to_string()))?;
+        let json = json.map_err(|error| BulkError::invalid(error.to_string()))?;
         if json.len() > MANIFEST_WRITE_BYTES_MAX {
-            return Err(Failure::usage(
+            return Err(BulkError::invalid(
                 "the backup has too many files; use --bucket to split it into several backups",
             ));
         }
@@ -352,7 +363,8 @@ impl Manifest {
         pairs.flat_map(|pair| [pair.records_file_name(), pair.index_file_name()])
     }
 
-    pub(super) fn key_count(&self) -> u64 {
+    /// The number of keys in all buckets.
+    pub fn key_count(&self) -> u64 {
         self.buckets.iter().map(|part| part.keys).sum()
     }
 
@@ -372,19 +384,19 @@ impl Manifest {
     }
 
     /// Returns the buckets that a finished backup lacks, because they could not be read.
-    pub(super) fn missing_buckets(&self) -> Vec<&str> {
+    pub fn missing_buckets(&self) -> Vec<&str> {
         let selected = self.selected_buckets.iter().map(String::as_str);
         selected.filter(|name| self.ended.is_some() && self.bucket(name).is_none()).collect()
     }
 
     /// Whether the backup may lack a write that was acknowledged before it began.
-    pub(super) fn is_partial(&self) -> bool {
+    pub fn is_partial(&self) -> bool {
         !self.missing_buckets().is_empty()
             || self.buckets.iter().any(|part| part.gap.is_some() || !part.unreadable.is_empty())
     }
 
     /// Fails if the backup lacks a bucket that could not be read. `outcome` says what the command has done.
-    pub(super) fn check_no_bucket_missing(&self, outcome: &str) -> Result<(), Failure> {
+    pub(super) fn check_no_bucket_missing(&self, outcome: &str) -> Result<(), BulkError> {
         let missing = self.missing_buckets().join(", ");
         if missing.is_empty() {
             return Ok(());
@@ -392,7 +404,7 @@ impl Manifest {
         let message = format!(
             "the backup lacks buckets that could not be read when it was taken: {missing}. {outcome}"
         );
-        Err(Failure::new(ErrorCode::Internal, message))
+        Err(BulkError::new(ErrorKind::Incomplete, message))
     }
 
     /// Returns the settings that determine key order: the ring's seed, and whether the bucket is sorted.
@@ -434,19 +446,22 @@ fn check_printable(text: &str) -> Result<(), String> {
 
 impl BaseBackupRef {
     /// Creates the reference from the backup in `folder` to the finished backup in `base`.
-    pub(super) fn new(folder: &BackupFolder, base: &BackupFolder) -> Result<Self, Failure> {
+    pub(super) fn new(folder: &BackupFolder, base: &BackupFolder) -> Result<Self, BulkError> {
         Ok(Self { target: folder.base_backup_reference(base)?, id: Manifest::open(base)?.id })
     }
 
     /// Opens the base backup beside `folder`, and checks by its id that no other backup has replaced it.
-    pub(super) fn open(&self, folder: &BackupFolder) -> Result<(BackupFolder, Manifest), Failure> {
-        let missing = |failure: Failure| {
-            if failure.code == ErrorCode::Internal {
+    pub(super) fn open(
+        &self,
+        folder: &BackupFolder,
+    ) -> Result<(BackupFolder, Manifest), BulkError> {
+        let missing = |failure: BulkError| {
+            if matches!(failure.kind, ErrorKind::Corrupt | ErrorKind::Io) {
                 // The base has not moved, but is unreadable or corrupt.
                 return failure;
             }
             let failure = escape_line(failure, 2 * QUOTED_BYTES_MAX);
-            Failure::usage(format!(
+            BulkError::invalid(format!(
                 "the backup in {} is incremental, and its base backup cannot be opened: \
                  {failure}. If the base backup has moved, specify its location with --base",
                 folder.name()
@@ -457,7 +472,7 @@ impl BaseBackupRef {
         if manifest.id == self.id {
             return Ok((base, manifest));
         }
-        Err(Failure::usage(format!(
+        Err(BulkError::invalid(format!(
             "the backup in {} is incremental, but the backup in {} is not its base; specify the \
              correct one with --base",
             folder.name(),

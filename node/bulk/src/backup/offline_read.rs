@@ -3,16 +3,18 @@
 use std::{cell::RefCell, path::Path};
 
 use super::{
-    read::{BackupReadArgs, DecryptionKeyArgs, RecordReadResult, check_backup_files_intact},
+    read::{RecordReadResult, check_backup_files_intact},
     series::BackupChoice,
+    storage::BackupStorage,
 };
+use crate::environment::Silent;
 
 /// Reads the backup in `directory` as `restore` and an incremental `backup` do. Returns the names of the
 /// files that its manifest lists, and the number of intact records. `None` if the manifest is invalid.
 pub fn read_backup_offline(directory: &Path) -> Option<(Vec<String>, usize)> {
-    let args =
-        BackupReadArgs { keys: DecryptionKeyArgs { identity: Vec::new() }, base: Vec::new() };
-    let chain = args.open(directory, BackupChoice::NewestFinished, None).ok()?;
+    let storage =
+        BackupStorage { identities: Vec::new(), bases: Vec::new(), retry_for: None, env: &Silent };
+    let chain = storage.open(directory, BackupChoice::NewestFinished).ok()?;
     let (folder, manifest) = &chain.layers[0];
     let _ = (manifest.key_count(), manifest.check_no_bucket_missing(""));
     let _ = check_backup_files_intact(folder, manifest, "");

@@ -1,4 +1,4 @@
-//! `quorate backup prune`: deletes the old chains of a series.
+//! Deletes the old chains of a series.
 //!
 //! Only the backups that `--auto` has named belong to it. Others are never deleted, nor are their bases, and
 //! they take the place of no other backup.
@@ -10,57 +10,51 @@ use std::{
     time::Duration,
 };
 
-use quorate_view::text_formats::{parse_duration, rfc3339};
-use serde_json::json;
+use quorate_view::text_formats::rfc3339;
 
 use super::{
-    folder::ReadError,
-    read::{DecryptionKeyArgs, check_backup_files_intact},
+    read::check_backup_files_intact,
     series::{
-        BackupInSeries, BackupSeries, BackupState, check_single_cluster, is_generated_name, now_ms,
-        parse_time, parse_time_from_backup_name,
+        BackupInSeries, BackupSeries, BackupState, is_generated_name, now_ms, parse_time,
+        parse_time_from_backup_name,
     },
+    storage::BackupStorage,
 };
-use crate::{
-    failure::Failure,
-    terminal::output::{CommandOutput, print_to_stderr},
-};
+use crate::error::BulkError;
 
 /// The number of complete chains that are kept whatever their age, because the clock may be wrong.
 const KEPT_BACKUP_CHAINS_MIN: usize = 2;
 
-#[derive(Debug, clap::Args)]
-pub(super) struct PruneArgs {
-    /// The directory or object store URL of the series.
-    root: PathBuf,
-    /// Keep the backups that are needed to restore to any time in this period, for example 30d.
-    #[arg(long, value_name = "TIME", value_parser = parse_period)]
-    keep: Duration,
-    /// Report what would be deleted, without deleting anything.
-    #[arg(long)]
-    dry_run: bool,
-    /// Confirm the deletion.
-    #[arg(long)]
-    yes: bool,
-    #[command(flatten)]
-    keys: DecryptionKeyArgs,
+/// Deletes the old chains of a series, but keeps the two newest complete ones.
+#[derive(Debug)]
+pub struct Prune {
+    /// The directory or URL of the series.
+    pub root: PathBuf,
+    /// Keeps the backups that are needed to restore to any time in this period.
+    pub keep: Duration,
+    /// Only reports what would be deleted.
+    pub dry_run: bool,
+    /// Unless this is set, the operation fails instead of deleting anything.
+    pub is_confirmed: bool,
+    /// How to reach the series.
+    pub storage: BackupStorage,
 }
 
-/// Parses a duration, but requires a unit: `--keep 30` is unlikely to mean seconds.
-pub(super) fn parse_period(text: &str) -> Result<Duration, String> {
-    match text.parse::<u64>() {
-        Ok(1..) => Err(format!("add a unit, such as {text}d for days")),
-        _ => parse_duration(text),
-    }
+/// What a [`Prune`] has deleted, or would delete.
+#[derive(Debug)]
+pub struct PruneReport {
+    /// The name of each deleted backup, and its printable path or URL.
+    pub deleted: Vec<(String, String)>,
+    /// The number of the other backups.
+    pub kept: usize,
+    /// The names of those among them that were found to be corrupt.
+    pub corrupt: Vec<String>,
 }
 
-impl PruneArgs {
-    pub(super) fn run(
-        &self,
-        timeout: Option<Duration>,
-        out: &mut CommandOutput,
-    ) -> Result<u8, Failure> {
-        let root = self.keys.locate_folder(&self.root, timeout)?;
+impl Prune {
+    /// Verifies the backups that stay, and then deletes the others.
+    pub fn run(&self) -> Result<PruneReport, BulkError> {
+        let root = self.storage.locate_folder(&self.root)?;
         let series = BackupSeries::read(&root)?;
         check_prunable(&series)?;
         let cutoff_ms = start_of_kept_period_ms(&series, self.keep);
@@ -70,15 +64,15 @@ impl PruneArgs {
             Ok(expired)
         });
         let expired = expired.map_err(|failure| {
-            Failure::new(failure.code, format!("{failure}. Nothing was deleted"))
+            BulkError::new(failure.kind, format!("{failure}. Nothing was deleted"))
         })?;
         let (count, kept) = (expired.len(), series.backups.len() - expired.len());
-        if self.yes && !self.dry_run {
+        if self.is_confirmed && !self.dry_run {
             for (done, backup) in expired.iter().enumerate() {
                 backup.folder.delete_backup(backup.manifest.file_names()).map_err(|failure| {
                     let progress = format!("{done} of {count} backups were deleted");
-                    Failure::new(
-                        failure.code,
+                    BulkError::new(
+                        failure.kind,
                         format!("{failure}. {progress}; repeat the command to continue"),
                     )
                 })?;
@@ -92,37 +86,23 @@ impl PruneArgs {
             }
         } else if !self.dry_run && count > 0 {
             let cutoff = rfc3339(cutoff_ms);
-            return Err(Failure::usage(format!(
+            return Err(BulkError::invalid(format!(
                 "this would delete {count} backups from before {cutoff}, and keep {kept}. Nothing was \
                  deleted; add --dry-run to list them, or --yes to confirm"
             )));
         }
-        let names: Vec<_> = expired.iter().map(|backup| &backup.name).collect();
-        let corrupt = verifier.corrupt_backups();
-        let report =
-            json!({"deleted": names, "kept": kept, "damaged": corrupt, "dry_run": self.dry_run});
-        out.print(report, || {
-            let deleted = if self.dry_run { "would be deleted" } else { "deleted" };
-            let lines = expired.iter().map(|backup| format!("{} {deleted}", backup.folder.name()));
-            let summary = format!("{count} backups {deleted}, {kept} kept");
-            let summary = if corrupt.is_empty() {
-                format!("ok  {summary}")
-            } else {
-                format!("corrupt  {summary}, of which these are corrupt: {}", corrupt.join(", "))
-            };
-            lines.chain([summary]).collect()
-        })?;
-        Ok(u8::from(!corrupt.is_empty()))
+        let deleted = expired.iter().map(|old| (old.name.clone(), old.folder.name().to_owned()));
+        Ok(PruneReport { deleted: deleted.collect(), kept, corrupt: verifier.corrupt_backups() })
     }
 }
 
 /// Fails if a backup's base is unknown, or if another cluster's backups could displace those of this one.
-fn check_prunable(series: &BackupSeries) -> Result<(), Failure> {
+fn check_prunable(series: &BackupSeries) -> Result<(), BulkError> {
     let advice = "Nothing was deleted; move that backup out of the series";
     if let Some((_, failure)) = series.corrupt.first() {
-        return Err(Failure::new(failure.code, format!("{failure}. {advice}")));
+        return Err(BulkError::new(failure.kind, format!("{failure}. {advice}")));
     }
-    check_single_cluster(&series.backups, advice)
+    series.check_single_cluster(advice)
 }
 
 /// Returns when a backup ended, or when it began if it is unfinished.
@@ -150,7 +130,7 @@ fn expired_backups<'a>(
     series: &'a BackupSeries,
     cutoff_ms: u64,
     verifier: &mut Verifier<'a>,
-) -> Result<Vec<&'a BackupInSeries>, Failure> {
+) -> Result<Vec<&'a BackupInSeries>, BulkError> {
     let named = series.backups.iter().filter(|backup| !backup.has_generated_name());
     let protected = named.flat_map(|backup| series.backup_and_its_bases(backup));
     let protected: BTreeSet<&str> = protected.map(|backup| backup.name.as_str()).collect();
@@ -221,7 +201,7 @@ fn expired_backups<'a>(
             } else {
                 "fewer than two newer chains are intact and have all its buckets"
             };
-            print_to_stderr(&format!(
+            chain[0].folder.env.note(&format!(
                 "warning: keeping the old chain of {}, because {reason}",
                 chain[0].folder.name()
             ));
@@ -251,7 +231,7 @@ struct Verifier<'a> {
 
 impl<'a> Verifier<'a> {
     /// Whether a backup counts towards retention, and it and its bases are intact.
-    fn can_replace_older(&mut self, backup: &'a BackupInSeries) -> Result<bool, Failure> {
+    fn can_replace_older(&mut self, backup: &'a BackupInSeries) -> Result<bool, BulkError> {
         if !counts_towards_retention(backup) {
             return Ok(false);
         }
@@ -264,7 +244,7 @@ impl<'a> Verifier<'a> {
     }
 
     /// Reads the rest of the series, if anything is about to be deleted.
-    fn verify_kept_backups(&mut self, expired: &[&BackupInSeries]) -> Result<(), Failure> {
+    fn verify_kept_backups(&mut self, expired: &[&BackupInSeries]) -> Result<(), BulkError> {
         for backup in &self.series.backups {
             let is_kept = expired.iter().all(|other| other.name != backup.name);
             if !expired.is_empty() && is_kept && backup.has_generated_name() && backup.is_complete()
@@ -275,24 +255,28 @@ impl<'a> Verifier<'a> {
         Ok(())
     }
 
-    fn has_intact_files(&mut self, backup: &'a BackupInSeries) -> Result<bool, Failure> {
+    fn has_intact_files(&mut self, backup: &'a BackupInSeries) -> Result<bool, BulkError> {
         if let Some(known) = self.results.get(backup.name.as_str()) {
             return Ok(*known);
         }
         let advice = "take a full backup with --auto --full-every 0s";
         let is_intact = match check_backup_files_intact(&backup.folder, &backup.manifest, advice) {
             Ok(()) => true,
-            Err(ReadError::Corrupt(failure)) => {
-                print_to_stderr(&format!("warning: {failure}"));
+            Err(failure) if failure.is_corrupt() => {
+                backup.folder.env.note(&format!("warning: {failure}"));
                 false
             }
-            Err(ReadError::Unreadable(failure)) => return Err(failure),
+            Err(failure) => return Err(failure),
         };
         self.results.insert(&backup.name, is_intact);
         Ok(is_intact)
     }
 
-    fn corrupt_backups(&self) -> Vec<&'a str> {
-        self.results.iter().filter(|(_, is_intact)| !**is_intact).map(|(name, _)| *name).collect()
+    fn corrupt_backups(&self) -> Vec<String> {
+        self.results
+            .iter()
+            .filter(|(_, is_intact)| !**is_intact)
+            .map(|(name, _)| (*name).to_owned())
+            .collect()
     }
 }

@@ -1,4 +1,4 @@
-//! `quorate restore`: restores a backup into a cluster of any size.
+//! Restores a backup into a cluster of any size.
 //!
 //! A repeated restore compares every key with the cluster again, because clients may have changed the
 //! keys that an interrupted run wrote. Its checkpoint only records that the bucket is partly restored.
@@ -17,29 +17,28 @@ use std::{
 use futures_util::StreamExt as _;
 use quorate_client::{Client, raw};
 use quorate_runtime::cluster::buckets::{DEFAULT_BUCKET, DEFAULT_REPLICAS, check_bucket_name};
-use quorate_view::quoting::format_key_and_sort;
-use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, IndexInfo, Mode, Restore};
-use serde_json::json;
+use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, IndexInfo, Mode};
 
+pub use self::counts::RestoreCounts;
 use self::{
     bucket_settings::{
-        ReplicationSettings, choose_version_floor, create_bucket, parse_version_floor,
-        raise_version_floor, to_bucket_options, version_floor_after_restore,
+        ReplicationSettings, choose_version_floor, create_bucket, raise_version_floor,
+        to_bucket_options, version_floor_after_restore,
     },
-    counts::RestoreCounts,
     writes::PendingRestoreWrites,
 };
 use super::{
     access_rules::{self, AccessRestorePlan, RulesToRestore},
-    key_selection::KeySelectionArgs,
+    key_selection::KeySelection,
     manifest::{BucketBackup, Manifest, cluster_instance_id},
-    read::{BackupChain, BackupCorruption, BackupReadArgs, RecordReadResult},
-    series::{BackupChoice, parse_time},
+    read::{BackupChain, BackupCorruption, RecordReadResult},
+    series::BackupChoice,
+    storage::BackupStorage,
     totals::BackupTotals,
 };
 use crate::{
     batcher::BucketBatchers,
-    failure::Failure,
+    error::{BulkError, ErrorKind},
     progress::{ProgressDisplayTask, detect_full_disk_stall},
     progress_counters::ProgressCounters,
     record::{
@@ -48,49 +47,67 @@ use crate::{
     },
     restore_marker::UnfinishedRestoreMarker,
     retry::Backoff,
-    terminal::output::{CommandOutput, print_to_stderr},
 };
 
-/// The maximum number of failed keys that the text output lists for each bucket.
-const FAILURES_SHOWN: usize = 10;
+/// What a restore does with the keys that a bucket has already.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExistingKeys {
+    /// Fails, unless the restore is of some keys only or repeats an interrupted one. Those keep them.
+    Reject,
+    /// Leaves them unchanged, and adds only the missing keys.
+    Keep,
+    /// Overwrites them, unless a client writes them during the restore.
+    Replace,
+}
 
-/// Restore the buckets of a backup into this cluster.
-#[derive(Debug, clap::Args)]
-#[expect(clippy::struct_excessive_bools, reason = "they are command-line flags")]
-pub(crate) struct RestoreArgs {
-    /// The directory or object store URL of a backup, or of a series of backups.
-    target: PathBuf,
-    /// From a series, restore the newest complete backup that ended before this time, for example
-    /// 2027-01-31T14:00:00Z. The default is the newest one.
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    before: Option<u64>,
-    /// Start the versions in strong buckets above this number: the highest fencing token ever seen.
-    #[arg(long, value_name = "VERSION", value_parser = parse_version_floor)]
-    version_floor: Option<u64>,
-    /// Restore only this bucket; may be given several times.
-    #[arg(long)]
-    bucket: Vec<String>,
-    #[command(flatten)]
-    keys: KeySelectionArgs,
-    /// Restore a single bucket under a different name.
-    #[arg(long = "as", value_name = "NAME")]
-    name: Option<String>,
-    /// Restore only the keys that are missing from the cluster, and leave existing keys unchanged.
-    #[arg(long, conflicts_with = "replace")]
-    merge: bool,
-    /// Overwrite existing keys with their values from the backup, unless a client writes them
-    /// during the restore. Keys that are not in the backup are kept.
-    #[arg(long)]
-    replace: bool,
-    /// Give the users in the backup their grants from the backup, even in a cluster that is in use.
-    /// Revoked users stay revoked.
-    #[arg(long)]
-    grants: bool,
-    /// Report what would be restored, without changing anything.
-    #[arg(long)]
-    dry_run: bool,
-    #[command(flatten)]
-    chain: BackupReadArgs,
+/// Restores the buckets of a backup into a cluster.
+#[derive(Debug)]
+pub struct Restore {
+    /// A backup, or a series of backups.
+    pub target: PathBuf,
+    /// From a series, restores the newest complete backup that ended before this Unix time.
+    pub before_ms: Option<u64>,
+    /// The versions in strong buckets start above this number.
+    pub version_floor: Option<u64>,
+    /// The buckets to restore; empty for all.
+    pub buckets: Vec<String>,
+    /// The keys to restore. Selecting some needs a single bucket.
+    pub keys: KeySelection,
+    /// The new name of a single bucket.
+    pub name: Option<String>,
+    /// What happens to existing keys.
+    pub existing: ExistingKeys,
+    /// Restores the users' grants even in a cluster that is in use.
+    pub grants: bool,
+    /// Only reports what would be restored.
+    pub dry_run: bool,
+    /// How to reach the backup. Without its `retry_for`, writes are retried indefinitely.
+    pub storage: BackupStorage,
+}
+
+/// What a [`Restore`] has done, or would do.
+#[derive(Debug)]
+pub struct RestoreReport {
+    /// The totals of all buckets.
+    pub totals: BackupTotals,
+    /// The name of each bucket in the cluster, and the outcomes of its keys.
+    pub buckets: Vec<(String, RestoreCounts)>,
+    /// The buckets that the backup lacks, because they could not be read when it was taken.
+    pub missing_buckets: Vec<String>,
+    /// The changes of grants and revocations.
+    pub access: AccessRestorePlan,
+}
+
+impl RestoreReport {
+    /// Whether every selected key was found, read and written.
+    pub fn is_complete(&self) -> bool {
+        self.totals.is_complete()
+            && self.missing_buckets.is_empty()
+            && self
+                .buckets
+                .iter()
+                .all(|(_, keys)| keys.failure_count == 0 && keys.missing.is_empty())
+    }
 }
 
 /// A bucket of the backup, and the bucket of this cluster into which it is restored.
@@ -101,30 +118,23 @@ struct DestinationBucket<'a> {
     /// The bucket in this cluster, if it exists.
     bucket: Option<BucketInfo>,
     name: &'a str,
-    keys: &'a KeySelectionArgs,
+    keys: &'a KeySelection,
 }
 
-impl RestoreArgs {
-    /// Runs the restore. Each key's writes are retried for `retry_for`, or indefinitely if it is `None`.
-    pub(crate) async fn run(
-        &self,
-        client: &Client,
-        retry_for: Option<Duration>,
-        out: &mut CommandOutput,
-    ) -> Result<u8, Failure> {
+impl Restore {
+    /// Checks all buckets, applies the access rules, and then writes the keys.
+    pub async fn run(&self, client: &Client) -> Result<RestoreReport, BulkError> {
+        let BackupStorage { retry_for, env, .. } = self.storage;
         let began = Instant::now();
-        let chain = self.chain.open(
-            &self.target,
-            BackupChoice::NewestComplete { before_ms: self.before },
-            retry_for,
-        )?;
+        let choice = BackupChoice::NewestComplete { before_ms: self.before_ms };
+        let chain = self.storage.open(&self.target, choice)?;
         let dests = self.select_destination_buckets(client, &chain).await?;
         self.warn_of_decreasing_fencing_tokens(client, &dests).await?;
         // Fetch the cluster time only if the restore needs its start time: `--replace` keeps newer values,
         // last-write-wins writes are backdated to before the start, strong buckets derive version numbers
         // from it, and a dry run uses it to find expired keys.
         let is_timed = dests.iter().any(|dest| dest.backup.settings.mode != Mode::Siblings);
-        let start = if self.replace || self.dry_run || is_timed {
+        let start = if self.existing == ExistingKeys::Replace || self.dry_run || is_timed {
             Some(ClusterTimeAtStart::fetch_from_cluster(client, began, retry_for).await?)
         } else {
             None
@@ -136,11 +146,11 @@ impl RestoreArgs {
             Box::pin(access.apply_to_cluster(client, retry_for)).await?;
         }
         for warning in &access.warnings {
-            print_to_stderr(&format!("warning: {warning}"));
+            env.note(&format!("warning: {warning}"));
         }
         let tally = Arc::new(ProgressCounters::default());
         let keys: u64 = dests.iter().map(|dest| dest.backup.keys).sum();
-        let progress = ProgressDisplayTask::start_display(tally.clone(), "keys", {
+        let progress = ProgressDisplayTask::start_display(env, tally.clone(), "keys", {
             let tally = tally.clone();
             let is_whole = !self.keys.selects_only_some_keys();
             move || is_whole.then(|| (tally.done_count(), keys))
@@ -157,6 +167,7 @@ impl RestoreArgs {
                     Arc::new(match writer.as_ref().filter(|_| self.restores_whole_buckets()) {
                         Some(writer) => {
                             UnfinishedRestoreMarker::write_or_delete_marker(
+                                env,
                                 client,
                                 &writer.bucket,
                                 Some(&input),
@@ -177,7 +188,7 @@ impl RestoreArgs {
                 }
             };
             match restored {
-                Ok(counts) => rows.push((dest.name, counts)),
+                Ok(counts) => rows.push((dest.name.to_owned(), counts)),
                 Err(failure) => {
                     ended = Err(failure);
                     break;
@@ -187,12 +198,14 @@ impl RestoreArgs {
         progress.stop_display().await;
         ended?;
         UnfinishedRestoreMarker::remove_finished_markers(checkpoints.iter().map(Arc::as_ref));
-        let missing = if self.bucket.is_empty() {
+        let missing = if self.buckets.is_empty() {
             chain.newest_manifest().missing_buckets()
         } else {
             Vec::new()
         };
-        self.print_summary(&totals, &rows, &missing, &access, began, out)
+        let missing_buckets = missing.into_iter().map(str::to_owned).collect();
+        totals.took = began.elapsed();
+        Ok(RestoreReport { totals, buckets: rows, missing_buckets, access })
     }
 
     /// Only the cluster that was backed up knows how far its versions have advanced since.
@@ -200,14 +213,14 @@ impl RestoreArgs {
         &self,
         client: &Client,
         dests: &[DestinationBucket<'_>],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BulkError> {
         for DestinationBucket { backup, name, .. } in dests {
             if backup.settings.mode != Mode::Strong || self.version_floor.is_some() {
                 continue;
             }
             let here = cluster_instance_id(&client.admin().bucket(DEFAULT_BUCKET).await?);
             if here.is_none() || here != cluster_instance_id(&backup.settings) {
-                print_to_stderr(&format!(
+                self.storage.env.note(&format!(
                     "warning: fencing tokens of bucket {name} could decrease, because the backup is from \
                      another cluster. If applications use them, restore with --merge --version-floor N \
                      before they start, where N is the highest token ever seen"
@@ -227,7 +240,7 @@ impl RestoreArgs {
         client: &Client,
         chain: &BackupChain,
         retry_for: Option<Duration>,
-    ) -> Result<AccessRestorePlan, Failure> {
+    ) -> Result<AccessRestorePlan, BulkError> {
         let mut plan = AccessRestorePlan::default();
         let manifest = chain.newest_manifest();
         // A backup that was taken without the role `admin` has no rules, but its base may.
@@ -240,18 +253,26 @@ impl RestoreArgs {
             );
             return Ok(plan);
         };
-        let Some(current) = access_rules::fetch_access_rules(client, retry_for).await? else {
+        let Some(current) =
+            access_rules::fetch_access_rules(self.storage.env, client, retry_for).await?
+        else {
             return Ok(plan);
         };
         let default = client.admin().bucket(DEFAULT_BUCKET).await?;
         let here = cluster_instance_id(&default);
         let is_original = here.is_some() && here == manifest.cluster_instance_id();
         let is_recreated = !is_original && manifest.cluster == Manifest::cluster_id_text(client);
-        let is_whole = self.bucket.is_empty() && self.name.is_none();
+        let is_whole = self.buckets.is_empty() && self.name.is_none();
         let input = format!("grants of {}", manifest.id);
         let has_no_own_grants = current.grants.is_empty()
             || current.grants.iter().all(|(user, grant)| saved.grants.get(user) == Some(grant))
-                && UnfinishedRestoreMarker::was_restore_interrupted(client, &default, &input).await;
+                && UnfinishedRestoreMarker::was_restore_interrupted(
+                    self.storage.env,
+                    client,
+                    &default,
+                    &input,
+                )
+                .await;
         // Never restore a base backup's grants automatically: they may have been removed since.
         let has_grants = source.id == manifest.id && !saved.grants.is_empty();
         let mut is_new = is_whole && !is_original && has_grants && has_no_own_grants;
@@ -274,9 +295,13 @@ impl RestoreArgs {
         };
         plan = AccessRestorePlan::new(saved, &current, scope, is_original || is_recreated);
         if is_new && !self.dry_run {
-            plan.checkpoint =
-                UnfinishedRestoreMarker::write_or_delete_marker(client, &default, Some(&input))
-                    .await;
+            plan.checkpoint = UnfinishedRestoreMarker::write_or_delete_marker(
+                self.storage.env,
+                client,
+                &default,
+                Some(&input),
+            )
+            .await;
         }
         if !is_original {
             plan.warnings.push(format!(
@@ -290,10 +315,9 @@ impl RestoreArgs {
 
     /// Returns the string that identifies this restore in a checkpoint: backup, bucket and options.
     fn restore_marker_id(&self, chain: &BackupChain, part: &BucketBackup) -> String {
-        format!(
-            "{:?}",
-            (&chain.newest_manifest().id, &part.settings.name, self.merge, self.replace)
-        )
+        let [merge, replace] =
+            [ExistingKeys::Keep, ExistingKeys::Replace].map(|mode| self.existing == mode);
+        format!("{:?}", (&chain.newest_manifest().id, &part.settings.name, merge, replace))
     }
 
     /// Waits until full disks have stalled the restore, and returns the error to report. Otherwise it
@@ -302,7 +326,7 @@ impl RestoreArgs {
         client: &Client,
         tally: &ProgressCounters,
         keys: u64,
-    ) -> Failure {
+    ) -> BulkError {
         let advice = "repeat this command";
         let mut failure = detect_full_disk_stall(client, tally, advice).await;
         let done = tally.done_count();
@@ -316,26 +340,26 @@ impl RestoreArgs {
         &'a self,
         client: &Client,
         chain: &'a BackupChain,
-    ) -> Result<Vec<DestinationBucket<'a>>, Failure> {
+    ) -> Result<Vec<DestinationBucket<'a>>, BulkError> {
         let parts = &chain.newest_manifest().buckets;
         let missing = chain.newest_manifest().missing_buckets();
         let is_single = self.name.is_some() || self.keys.selects_only_some_keys();
-        if (is_single && self.bucket.is_empty())
-            || self.bucket.iter().any(|name| missing.contains(&name.as_str()))
+        if (is_single && self.buckets.is_empty())
+            || self.buckets.iter().any(|name| missing.contains(&name.as_str()))
         {
             chain.newest_manifest().check_no_bucket_missing(
                 "Nothing was restored; select the other buckets with --bucket, and restore the missing \
                  ones from an earlier backup",
             )?;
         }
-        for name in &self.bucket {
+        for name in &self.buckets {
             if chain.newest_manifest().bucket(name).is_none() {
                 let message = format!("the backup has no bucket {name}");
-                return Err(Failure::new(ErrorCode::UnknownBucket, message));
+                return Err(BulkError::new(ErrorKind::NoBucket, message));
             }
         }
         let is_selected = |part: &&BucketBackup| {
-            self.bucket.is_empty() || self.bucket.contains(&part.settings.name)
+            self.buckets.is_empty() || self.buckets.contains(&part.settings.name)
         };
         let parts: Vec<&BucketBackup> = parts.iter().filter(is_selected).collect();
         if (self.name.is_some() || self.keys.selects_only_some_keys()) && parts.len() != 1 {
@@ -344,7 +368,7 @@ impl RestoreArgs {
                  with --bucket",
                 parts.len()
             );
-            return Err(Failure::usage(message));
+            return Err(BulkError::invalid(message));
         }
         let existing = client.admin().buckets().await?;
         let ring = raw::ring(client).await?.ring;
@@ -363,12 +387,12 @@ impl RestoreArgs {
             if let Some(bucket) = &bucket {
                 self.check_destination(client, chain, part, bucket).await?;
             } else if let Some(substitute) = &replicas.substitute_note {
-                print_to_stderr(&format!(
+                self.storage.env.note(&format!(
                     "bucket {name} will use {substitute}; to replicate it differently, create the \
                      bucket before restoring"
                 ));
             } else if part.settings.n < DEFAULT_REPLICAS && replicas.placement.is_none() {
-                print_to_stderr(&format!(
+                self.storage.env.note(&format!(
                     "bucket {name} will have a replication factor of only n={}, as in the backup; \
                      for more replicas, create the bucket before restoring",
                     part.settings.n
@@ -391,26 +415,27 @@ impl RestoreArgs {
         chain: &BackupChain,
         part: &BucketBackup,
         bucket: &BucketInfo,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BulkError> {
         let name = &bucket.name;
         let mode = &bucket.mode;
         if part.settings.mode != *mode {
-            return Err(Failure::usage(format!(
+            return Err(BulkError::invalid(format!(
                 "bucket {name} has mode {mode}, but its backup has mode {}; use --as to restore \
                  it under another name",
                 part.settings.mode
             )));
         }
         if part.settings.sorted != bucket.sorted {
-            return Err(Failure::usage(format!(
+            return Err(BulkError::invalid(format!(
                 "bucket {name} and its backup must be both sorted or both unsorted; use --as to \
                  restore it under another name"
             )));
         }
-        if self.merge || self.replace || self.keys.selects_only_some_keys() {
+        if self.existing != ExistingKeys::Reject || self.keys.selects_only_some_keys() {
             return Ok(());
         }
         if UnfinishedRestoreMarker::was_restore_interrupted(
+            self.storage.env,
             client,
             bucket,
             &self.restore_marker_id(chain, part),
@@ -421,13 +446,13 @@ impl RestoreArgs {
         }
         if bucket_has_keys(client, name).await? {
             if self.dry_run {
-                print_to_stderr(&format!(
+                self.storage.env.note(&format!(
                     "bucket {name} already has keys, so the restore needs --merge or --replace"
                 ));
                 return Ok(());
             }
-            return Err(Failure::new(
-                ErrorCode::Conflict,
+            return Err(BulkError::new(
+                ErrorKind::Conflict,
                 format!(
                     "bucket {name} already has keys; nothing was restored. Use --merge to add \
                      only the missing keys (this also completes an interrupted restore), \
@@ -447,9 +472,9 @@ impl RestoreArgs {
         retry_for: Option<Duration>,
         began: Option<ClusterTimeAtStart>,
         dest: &DestinationBucket<'_>,
-    ) -> Result<Option<Arc<RecordWriter>>, Failure> {
+    ) -> Result<Option<Arc<RecordWriter>>, BulkError> {
         let settings = &dest.backup.settings;
-        let is_plain = self.restores_whole_buckets() && !(self.merge || self.replace);
+        let is_plain = self.restores_whole_buckets() && self.existing == ExistingKeys::Reject;
         let is_default = dest.name == DEFAULT_BUCKET && settings.name == DEFAULT_BUCKET;
         // A partial restore into the original bucket need not raise the version floor (the minimum for new
         // versions), because every write increases the version. This lets it run during a ring change.
@@ -482,7 +507,7 @@ impl RestoreArgs {
             // Only the default bucket gets the backup's settings. Any other existing bucket was
             // created by an operator, whose settings stay.
             Some(bucket) if is_plain && is_default && bucket.n == settings.n => {
-                print_to_stderr(&format!(
+                self.storage.env.note(&format!(
                     "applying the settings from the backup to bucket {DEFAULT_BUCKET}"
                 ));
                 let changes = BucketOptions { n: None, mode: None, ..to_bucket_options(settings) };
@@ -505,14 +530,18 @@ impl RestoreArgs {
         {
             client.admin().create_index(dest.name, &index.name, &index.pointer, index.kind).await?;
             if dest.bucket.is_some() {
-                print_to_stderr(&format!(
+                self.storage.env.note(&format!(
                     "created index {} of bucket {}, as in the backup; if it is no longer needed, remove it \
                      with `quorate index drop`",
                     index.name, dest.name
                 ));
             }
         }
-        let purpose = if self.replace { WritePurpose::Replace } else { WritePurpose::Merge };
+        let purpose = if self.existing == ExistingKeys::Replace {
+            WritePurpose::Replace
+        } else {
+            WritePurpose::Merge
+        };
         Ok(Some(Arc::new(RecordWriter {
             client: client.clone(),
             batchers: BucketBatchers::spawn_batching(&bucket),
@@ -533,7 +562,7 @@ impl RestoreArgs {
         checkpoint: &Arc<UnfinishedRestoreMarker>,
         tally: &Arc<ProgressCounters>,
         totals: &mut BackupTotals,
-    ) -> Result<RestoreCounts, Failure> {
+    ) -> Result<RestoreCounts, BulkError> {
         let mut counts = RestoreCounts::default();
         let settings = &dest.backup.settings;
         let mut selection = dest.keys.to_key_filter();
@@ -592,80 +621,9 @@ impl RestoreArgs {
         totals.add_corruption(corruption);
         Ok(counts)
     }
-
-    fn print_summary(
-        &self,
-        totals: &BackupTotals,
-        rows: &[(&str, RestoreCounts)],
-        missing_buckets: &[&str],
-        access: &AccessRestorePlan,
-        began: Instant,
-        out: &mut CommandOutput,
-    ) -> Result<u8, Failure> {
-        let failed: usize = rows.iter().map(|(_, counts)| counts.failure_count).sum();
-        let is_missing = rows.iter().any(|(_, counts)| !counts.missing.is_empty());
-        let exit =
-            totals.exit_code() | u8::from(failed != 0 || is_missing || !missing_buckets.is_empty());
-        let mut json = totals.to_json(began);
-        json["access"] = json!(access);
-        if !missing_buckets.is_empty() {
-            json["missing_buckets"] = json!(missing_buckets);
-        }
-        json["dry_run"] = json!(self.dry_run);
-        let buckets = rows.iter().map(|(name, counts)| counts.to_json(name));
-        json["buckets"] = buckets.collect();
-        out.print(json, || {
-            let would = if self.dry_run { "would be " } else { "" };
-            let mut lines = access.describe_changes(would);
-            for (name, counts) in rows {
-                lines.push(format!(
-                    "{name}: {} keys {would}added, {} {would}replaced, {} already as in the backup, \
-                     {} with other values {would}kept",
-                    counts.added, counts.replaced, counts.identical, counts.kept_existing
-                ));
-                if counts.expired != 0 {
-                    lines.push(format!(
-                        "{name}: {} keys have expired since the backup was taken",
-                        counts.expired
-                    ));
-                }
-                lines.extend(counts.missing.iter().map(|key| {
-                    format!("not in the backup, and left unchanged: {name} {}", format_key_and_sort(key))
-                }));
-                let failed = counts.failed.iter().take(FAILURES_SHOWN);
-                lines.extend(failed.map(|(key, failure)| {
-                    format!("not restored: {name} {}: {failure}", format_key_and_sort(key))
-                }));
-                if counts.failure_count > FAILURES_SHOWN {
-                    let more = counts.failure_count - FAILURES_SHOWN;
-                    lines.push(format!("not restored: {more} more keys of {name}"));
-                }
-            }
-            if failed != 0 && !self.dry_run {
-                let option = if self.replace { "--replace" } else { "--merge" };
-                lines.push(format!("Fix the errors above, then repeat the restore with {option}"));
-            }
-            lines.extend(totals.corruption_report_lines());
-            lines.extend(missing_buckets.iter().map(|name| {
-                format!("bucket {name} could not be read for this backup; restore it from an earlier one")
-            }));
-            if exit == 0 && !self.dry_run {
-                let whole = if self.keys.selects_only_some_keys() {
-                    "the selection"
-                } else if self.bucket.is_empty() {
-                    "the backup"
-                } else {
-                    "the chosen buckets"
-                };
-                lines.push(summary_line(rows, whole));
-            }
-            lines
-        })?;
-        Ok(exit)
-    }
 }
 
-pub(super) async fn bucket_has_keys(client: &Client, bucket: &str) -> Result<bool, Failure> {
+pub(super) async fn bucket_has_keys(client: &Client, bucket: &str) -> Result<bool, BulkError> {
     let mut keys = client.bucket(bucket).keys().limit(1).stream();
     Ok(keys.next().await.transpose()?.is_some())
 }
@@ -675,36 +633,14 @@ pub(super) async fn bucket_has_keys(client: &Client, bucket: &str) -> Result<boo
 async fn check_restore_permission(
     client: &Client,
     retry_for: Option<Duration>,
-) -> Result<(), Failure> {
+) -> Result<(), BulkError> {
     let tally = ProgressCounters::default();
     let mut backoff = Backoff::new(&tally, retry_for);
-    let probe = raw::restore(client.bucket("").put("probe", ""), Restore::default());
+    let probe = raw::restore(client.bucket("").put("probe", ""), quorate_wire::Restore::default());
     while let Err(error) = raw::write(probe.clone()).await
         && error.code() != ErrorCode::UnknownBucket
     {
         backoff.on_error(error.into()).await?;
     }
     Ok(())
-}
-
-/// Returns the final line of a successful restore. `whole` describes its scope, such as "the backup".
-fn summary_line(rows: &[(&str, RestoreCounts)], whole: &str) -> String {
-    let sum = |count: fn(&RestoreCounts) -> u64| {
-        rows.iter().map(|(_, counts)| count(counts)).sum::<u64>()
-    };
-    let keys = match sum(|counts| counts.expired) {
-        0 => format!("every key of {whole} is there"),
-        expired
-            if sum(|counts| {
-                counts.added + counts.replaced + counts.identical + counts.kept_existing
-            }) == 0 =>
-        {
-            return format!("nothing was restored: all {expired} keys of {whole} have expired");
-        }
-        expired => format!("{expired} keys have expired; every other key of {whole} is there"),
-    };
-    match sum(|counts| counts.kept_existing) {
-        0 => format!("ok  {keys}, with its values"),
-        kept => format!("ok  {keys}, {kept} with other values"),
-    }
 }

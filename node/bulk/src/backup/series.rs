@@ -5,30 +5,23 @@
 use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
-use quorate_view::{quoting::format_key, text_formats::rfc3339};
-use quorate_wire::ErrorCode;
-use serde_json::json;
+use quorate_view::text_formats::rfc3339;
 
 use super::{
     folder::{
-        BackupFolder, FINISHED_MANIFEST, FolderListing, PARTLY_DELETED_MANIFEST, ReadError,
+        BackupFolder, FINISHED_MANIFEST, FolderListing, PARTLY_DELETED_MANIFEST,
         UNFINISHED_MANIFEST,
     },
     manifest::Manifest,
 };
 use crate::{
-    failure::Failure,
-    terminal::{
-        output::{CommandOutput, print_to_stderr},
-        table::{
-            Column::{Left, Right},
-            format_table,
-        },
-    },
+    environment::Environment,
+    error::{BulkError, ErrorKind},
 };
 
+/// Whether a backup can be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum BackupState {
+pub enum BackupState {
     /// Finished, and neither this backup nor its bases lack a file.
     Complete,
     /// Finished, but a file or a base is missing, or a record file has the wrong size.
@@ -48,19 +41,24 @@ pub(super) enum BackupChoice {
     NewestFinished,
 }
 
-pub(super) struct BackupInSeries {
-    pub(super) name: String,
+/// A backup of a series.
+pub struct BackupInSeries {
+    /// The name of its folder.
+    pub name: String,
     pub(super) folder: BackupFolder,
-    pub(super) manifest: Manifest,
-    pub(super) state: BackupState,
+    /// Its table of contents.
+    pub manifest: Manifest,
+    /// Whether it can be restored.
+    pub state: BackupState,
 }
 
+/// The backups below one root.
 #[derive(Default)]
-pub(super) struct BackupSeries {
+pub struct BackupSeries {
     /// Oldest first.
-    pub(super) backups: Vec<BackupInSeries>,
+    pub backups: Vec<BackupInSeries>,
     /// The names of the backups whose manifests are corrupt, each with its error.
-    pub(super) corrupt: Vec<(String, Failure)>,
+    pub corrupt: Vec<(String, BulkError)>,
     /// The names of the folders that have no manifest.
     pub(super) unrecognized: Vec<String>,
     /// The start times of those folders that hold files of a backup nevertheless.
@@ -69,7 +67,7 @@ pub(super) struct BackupSeries {
 
 impl BackupInSeries {
     /// Returns `None` if the folder has no manifest.
-    fn read(root: &BackupFolder, name: &str) -> Result<Option<Self>, ReadError> {
+    fn read(root: &BackupFolder, name: &str) -> Result<Option<Self>, BulkError> {
         let mut folder = root.child(name);
         let mut previous: Option<FolderListing> = None;
         // A concurrent command may remove the listed manifest, so repeat until the listing is stable.
@@ -112,7 +110,8 @@ impl BackupInSeries {
             .unwrap_or(0)
     }
 
-    pub(super) fn is_complete(&self) -> bool {
+    /// Whether the state is [`BackupState::Complete`].
+    pub fn is_complete(&self) -> bool {
         self.state == BackupState::Complete
     }
 
@@ -121,16 +120,23 @@ impl BackupInSeries {
         is_generated_name(&self.name) && !self.manifest.named
     }
 
-    pub(super) fn base_backup_name(&self) -> Option<&str> {
+    /// Where its base is, if it is incremental.
+    pub fn base_backup_name(&self) -> Option<&str> {
         Some(&self.manifest.since.as_ref()?.target)
     }
 
     /// Whether the backup is usable, but may lack data that could not be read.
-    pub(super) fn is_partial(&self) -> bool {
+    pub fn is_partial(&self) -> bool {
         self.is_complete() && self.manifest.is_partial()
     }
 
-    fn state_name(&self) -> String {
+    /// How long ago the backup began, by the clock of this machine.
+    pub fn age(&self) -> Option<Duration> {
+        elapsed_since_timestamp(&self.manifest.began, now_ms())
+    }
+
+    /// The state as a word, which is "partial" for a partial backup.
+    pub fn state_name(&self) -> String {
         if self.is_partial() {
             return "partial".to_owned();
         }
@@ -140,10 +146,10 @@ impl BackupInSeries {
 
 impl BackupSeries {
     /// Reads all manifests below `root`. Fails if one cannot be fetched or decrypted.
-    pub(super) fn read(root: &BackupFolder) -> Result<Self, Failure> {
+    pub(super) fn read(root: &BackupFolder) -> Result<Self, BulkError> {
         let names = root.list()?;
         if names.keys().any(|name| BackupFolder::is_manifest_name(name)) {
-            return Err(Failure::usage(format!(
+            return Err(BulkError::invalid(format!(
                 "{} is a single backup; specify the directory that contains the series",
                 root.name()
             )));
@@ -157,17 +163,17 @@ impl BackupSeries {
             match BackupInSeries::read(root, name) {
                 Ok(Some(backup)) => series.backups.push(backup),
                 Ok(None) => series.unrecognized.push(name.to_owned()),
-                Err(ReadError::Corrupt(failure)) => series.corrupt.push((name.to_owned(), failure)),
-                Err(ReadError::Unreadable(failure))
-                    if failure.code == ErrorCode::InvalidArgument =>
-                {
+                Err(failure) if failure.is_corrupt() => {
+                    series.corrupt.push((name.to_owned(), failure));
+                }
+                Err(failure) if failure.kind == ErrorKind::Invalid => {
                     let last = folders.max_by_key(|name| parse_time_from_backup_name(name));
-                    return Err(Failure::usage(format!(
+                    return Err(BulkError::invalid(format!(
                         "{failure}. To read only one backup of the series, specify it, for example {}",
                         root.child(last.unwrap_or(name)).name()
                     )));
                 }
-                Err(error) => return Err(error.into()),
+                Err(error) => return Err(error),
             }
         }
         series.backups.sort_by_cached_key(BackupInSeries::sort_timestamp_ms);
@@ -213,58 +219,24 @@ impl BackupSeries {
         chain.take(self.backups.len()).collect()
     }
 
-    pub(super) fn warn_of_unusable_manifests(&self) {
+    pub(super) fn warn_of_unusable_manifests(&self, env: &dyn Environment) {
         for (_, failure) in &self.corrupt {
-            print_to_stderr(&format!("warning: {failure}"));
+            env.note(&format!("warning: {failure}"));
         }
         for began_ms in &self.lost_manifest_times_ms {
             let name = backup_name_for_time(*began_ms);
-            print_to_stderr(&format!("warning: the backup {name} has lost its manifest"));
+            env.note(&format!("warning: the backup {name} has lost its manifest"));
         }
     }
 
-    /// Runs `backup list`.
-    pub(super) fn print_backup_list(&self, out: &mut CommandOutput) -> Result<u8, Failure> {
-        self.warn_of_unusable_manifests();
-        let backups = self.backups.iter().map(|backup| {
-            let Manifest { began, ended, cluster, .. } = &backup.manifest;
-            json!({
-                "name": backup.name, "base": backup.base_backup_name(),
-                "complete": backup.is_complete() && !backup.is_partial(),
-                "state": backup.state_name(), "began": began, "ended": ended, "cluster": cluster,
-                "age_seconds": elapsed_since_timestamp(began, now_ms()).map(|age| age.as_secs()),
-                "keys": backup.manifest.key_count(),
-            })
-        });
-        let corrupt: Vec<_> = self.corrupt.iter().map(|(name, _)| name).collect();
-        out.print(json!({"backups": backups.collect::<Vec<_>>(), "damaged": corrupt}), || {
-            let rows = self.backups.iter().map(|backup| {
-                [
-                    format_key(backup.name.as_bytes()),
-                    backup.state_name(),
-                    backup.manifest.ended.clone().unwrap_or_default(),
-                    backup.manifest.key_count().to_string(),
-                    format_key(backup.base_backup_name().unwrap_or("(full)").as_bytes()),
-                ]
-            });
-            format_table(
-                [Left("NAME"), Left("STATE"), Left("ENDED"), Right("KEYS"), Left("BASE")],
-                rows,
-            )
-        })?;
-        let has_broken = self.backups.iter().any(|backup| backup.state == BackupState::Broken);
-        let is_mixed = check_single_cluster(&self.backups, "Move it out of the series")
-            .inspect_err(|failure| print_to_stderr(&format!("warning: {failure}")))
-            .is_err();
-        Ok(u8::from(has_broken || is_mixed || !corrupt.is_empty()))
+    /// Fails if the backups are from different clusters. `advice` ends the message.
+    pub fn check_single_cluster(&self, advice: &str) -> Result<(), BulkError> {
+        check_single_cluster(&self.backups, advice)
     }
 }
 
 /// Fails if the backups, given oldest first, are from different clusters.
-pub(super) fn check_single_cluster(
-    backups: &[BackupInSeries],
-    advice: &str,
-) -> Result<(), Failure> {
+fn check_single_cluster(backups: &[BackupInSeries], advice: &str) -> Result<(), BulkError> {
     let mut instance = None;
     for BackupInSeries { folder, manifest, .. } in backups {
         // A backup that has only just begun has no buckets, from which its instance id comes.
@@ -273,7 +245,7 @@ pub(super) fn check_single_cluster(
                 .is_some_and(|earlier| instance != Some(earlier));
         if is_other_instance || manifest.cluster != backups[0].manifest.cluster {
             let (name, oldest) = (folder.name(), backups[0].folder.name());
-            return Err(Failure::usage(format!(
+            return Err(BulkError::invalid(format!(
                 "{name} is from another cluster than {oldest}. {advice}"
             )));
         }
@@ -283,7 +255,7 @@ pub(super) fn check_single_cluster(
 
 /// Fails if the last backup does not continue the others: it is from another cluster, or it is a manual
 /// backup of fewer buckets than `--auto` took.
-fn check_continues_series(backups: &[BackupInSeries]) -> Result<(), Failure> {
+fn check_continues_series(backups: &[BackupInSeries]) -> Result<(), BulkError> {
     let advice = "Nothing was changed; specify one of the backups that `quorate backup list` shows";
     check_single_cluster(backups, advice)?;
     if let Some(last) = backups.last()
@@ -295,7 +267,7 @@ fn check_continues_series(backups: &[BackupInSeries]) -> Result<(), Failure> {
             .find(|name| !last.manifest.selected_buckets.contains(name))
     {
         let (last, automatic) = (last.folder.name(), automatic.folder.name());
-        return Err(Failure::usage(format!(
+        return Err(BulkError::invalid(format!(
             "{last} lacks bucket {bucket}, unlike {automatic}. {advice}"
         )));
     }
@@ -306,7 +278,7 @@ fn check_continues_series(backups: &[BackupInSeries]) -> Result<(), Failure> {
 pub(super) fn select_backup(
     target: BackupFolder,
     choice: BackupChoice,
-) -> Result<BackupFolder, Failure> {
+) -> Result<BackupFolder, BulkError> {
     let (before_ms, accepts_broken) = match choice {
         BackupChoice::NewestComplete { before_ms } => (before_ms, false),
         BackupChoice::NewestFinished => (None, true),
@@ -315,7 +287,7 @@ pub(super) fn select_backup(
         return Ok(target);
     }
     let series = BackupSeries::read(&target)?;
-    series.warn_of_unusable_manifests();
+    series.warn_of_unusable_manifests(target.env);
     let limit_ms = before_ms.unwrap_or(u64::MAX);
     let has_ended_in_time = |backup: &BackupInSeries| {
         let ended = backup.manifest.ended.as_deref().unwrap_or_default();
@@ -330,7 +302,7 @@ pub(super) fn select_backup(
         let is_usable =
             backup.is_complete() || (accepts_broken && backup.state == BackupState::Broken);
         if !is_usable || skips_partial && backup.is_partial() {
-            print_to_stderr(&format!("warning: skipping {name}, which is {}", backup.state_name()));
+            target.env.note(&format!("warning: skipping {name}, which is {}", backup.state_name()));
         } else if has_ended_in_time(backup) {
             let newer = backup.sort_timestamp_ms()..limit_ms;
             let mut corrupt = series.corrupt.iter();
@@ -342,16 +314,16 @@ pub(super) fn select_backup(
             {
                 let message =
                     format!("a corrupt backup may be the newest; to skip it, specify {name}");
-                return Err(Failure::new(ErrorCode::Internal, message));
+                return Err(BulkError::new(ErrorKind::Corrupt, message));
             }
             check_continues_series(&series.backups[..=position])?;
-            print_to_stderr(&format!("using the backup {name}, which ended at {ended}"));
+            target.env.note(&format!("using the backup {name}, which ended at {ended}"));
             return target.child(&backup.name).open();
         }
     }
     let limit = before_ms.map_or_default(|ms| format!(" before {}", rfc3339(ms)));
     let message = format!("there is no backup in {} that was complete{limit}", target.name());
-    Err(Failure::new(ErrorCode::NotFound, message))
+    Err(BulkError::new(ErrorKind::NoBackup, message))
 }
 
 /// Returns the name of a backup that begins at this time. Some file systems do not allow colons.
@@ -370,7 +342,7 @@ pub(super) fn parse_time_from_backup_name(name: &str) -> Option<u64> {
 }
 
 /// Parses an RFC 3339 time into Unix milliseconds.
-pub(super) fn parse_time(text: &str) -> Result<u64, &'static str> {
+pub fn parse_time(text: &str) -> Result<u64, &'static str> {
     let time: Timestamp = text
         .parse()
         .map_err(|_| "expected a time such as 2027-01-31T14:00:00Z or 2027-01-31T15:00:00+01:00")?;

@@ -21,7 +21,7 @@ use super::{
     read::{BackupChain, DELETION_MARKER_HASH, IndexEntry},
 };
 use crate::{
-    failure::Failure,
+    error::BulkError,
     record::{BulkRecord, ValuePage},
 };
 
@@ -121,7 +121,7 @@ impl<'a, I: Iterator<Item = (KeySortPosition, IndexEntry)>> BucketWriter<'a, I> 
     }
 
     /// Writes the changed records of a page to the open file. The bucket's last page also closes the file.
-    pub(super) fn append_page(&mut self, page: ValuePage) -> Result<(), Failure> {
+    pub(super) fn append_page(&mut self, page: ValuePage) -> Result<(), BulkError> {
         if let Some(gap) = &page.gap {
             let part = self.current_bucket_entry();
             part.gap = Some(escape_line(gap, GAP_REASON_BYTES_MAX));
@@ -179,7 +179,7 @@ impl<'a, I: Iterator<Item = (KeySortPosition, IndexEntry)>> BucketWriter<'a, I> 
     fn write_deletion_markers_up_to(
         &mut self,
         position: Option<&KeySortPosition>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BulkError> {
         let before = |there: &KeySortPosition| position.is_none_or(|position| there < position);
         while let Some(((_, key), entry)) = self.base_entries.next_if(|(there, _)| before(there)) {
             let part = self.current_bucket_entry();
@@ -196,7 +196,12 @@ impl<'a, I: Iterator<Item = (KeySortPosition, IndexEntry)>> BucketWriter<'a, I> 
         Ok(())
     }
 
-    fn append_record(&mut self, key: Name, entry: IndexEntry, line: &[u8]) -> Result<(), Failure> {
+    fn append_record(
+        &mut self,
+        key: Name,
+        entry: IndexEntry,
+        line: &[u8],
+    ) -> Result<(), BulkError> {
         self.lines.extend_from_slice(line);
         self.lines.push(b'\n');
         self.keys.push((key, entry));
@@ -212,7 +217,7 @@ impl<'a, I: Iterator<Item = (KeySortPosition, IndexEntry)>> BucketWriter<'a, I> 
         Ok(())
     }
 
-    fn end_block(&mut self) -> Result<(), Failure> {
+    fn end_block(&mut self) -> Result<(), BulkError> {
         if self.keys.is_empty() {
             return Ok(());
         }
@@ -221,7 +226,7 @@ impl<'a, I: Iterator<Item = (KeySortPosition, IndexEntry)>> BucketWriter<'a, I> 
             .iter()
             .map(|(key, entry)| IndexEntryJsonView { key: NameView::new(key), entry: *entry });
         let block = IndexBlockJsonView { offset: self.data.len(), keys: keys.collect() };
-        let json = serde_json::to_vec(&block).map_err(|e| Failure::usage(e.to_string()))?;
+        let json = serde_json::to_vec(&block).map_err(|e| BulkError::invalid(e.to_string()))?;
         self.index.extend_from_slice(&json);
         self.index.push(b'\n');
         let data = std::mem::take(&mut self.data);
@@ -232,14 +237,14 @@ impl<'a, I: Iterator<Item = (KeySortPosition, IndexEntry)>> BucketWriter<'a, I> 
     }
 
     /// Closes the open file, and records that the backup can be resumed at `cursor`.
-    fn end_file(&mut self, cursor: Option<&[u8]>) -> Result<(), Failure> {
+    fn end_file(&mut self, cursor: Option<&[u8]>) -> Result<(), BulkError> {
         self.write_record_and_index_files()?;
         self.current_bucket_entry().resume_at =
             cursor.map(|cursor| ResumePoint::new(cursor, &self.last_key));
         self.manifest.save_unfinished(self.folder)
     }
 
-    fn write_record_and_index_files(&mut self) -> Result<(), Failure> {
+    fn write_record_and_index_files(&mut self) -> Result<(), BulkError> {
         self.end_block()?;
         let data = std::mem::take(&mut self.data);
         let index = std::mem::take(&mut self.index);
@@ -266,7 +271,7 @@ impl<'a, I: Iterator<Item = (KeySortPosition, IndexEntry)>> BucketWriter<'a, I> 
 }
 
 /// Compresses `bytes` as one gzip member, and appends it to `to`.
-fn compress(to: Vec<u8>, bytes: &[u8]) -> Result<Vec<u8>, Failure> {
+fn compress(to: Vec<u8>, bytes: &[u8]) -> Result<Vec<u8>, BulkError> {
     let mut encoder = GzEncoder::new(to, Compression::fast());
     encoder.write_all(bytes)?;
     Ok(encoder.finish()?)

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_wire::{ErrorCode, Mode};
+use quorate_wire::Mode;
 use tokio::{
     sync::{Semaphore, mpsc},
     task::JoinSet,
@@ -22,7 +22,7 @@ use super::{
     worker::{ImportWorker, QueuedLine},
 };
 use crate::{
-    failure::Failure,
+    error::BulkError,
     restore_marker::ImportLock,
     write_batches::{BatchWriter, BatchableItem, BatchedItemOutcome, INPUT_CHUNK_BYTES},
 };
@@ -41,11 +41,11 @@ pub(super) async fn write_all_lines(
     run: &ImportRun<'_>,
     worker: &Arc<ImportWorker>,
     mut lines: mpsc::Receiver<LineResult>,
-) -> Result<(), Failure> {
+) -> Result<(), BulkError> {
     let mut chunk = LineChunk::read_chunk(run, &mut lines).await;
     let _lock = match (chunk.lines.first(), run.bucket.mode) {
         (Some(first), Mode::Siblings | Mode::Counter) => {
-            ImportLock::acquire(run.client, &run.bucket, first.key_hash()).await?
+            ImportLock::acquire(run.args.env, run.client, &run.bucket, first.key_hash()).await?
         }
         _ => None,
     };
@@ -82,7 +82,7 @@ struct LineChunk {
     lines: Vec<ImportLine>,
     bytes: usize,
     /// Set in the last chunk: `Ok` at the end of the input, or the read error.
-    end: Option<Result<(), Failure>>,
+    end: Option<Result<(), BulkError>>,
 }
 
 impl LineChunk {
@@ -106,10 +106,9 @@ impl LineChunk {
                         chunk.bytes += size_of::<ImportLine>() + line.size_bytes();
                         chunk.lines.push(line);
                     }
-                    Ok(Err(bad)) => run.tally.add_failure(
-                        bad.number,
-                        &Failure::new(ErrorCode::InvalidArgument, bad.message),
-                    ),
+                    Ok(Err(bad)) => {
+                        run.tally.add_failure(bad.number, &BulkError::invalid(bad.message))
+                    }
                     Err(failure) => chunk.end = Some(Err(failure)),
                 }
             }
@@ -121,7 +120,7 @@ impl LineChunk {
 struct LineDispatcher<'a> {
     run: &'a ImportRun<'a>,
     worker: &'a Arc<ImportWorker>,
-    workers: JoinSet<Result<(), Failure>>,
+    workers: JoinSet<Result<(), BulkError>>,
     queues: Vec<Option<mpsc::Sender<QueuedLine>>>,
     memory: Arc<Semaphore>,
     /// The hashes of the first [`DUPLICATE_CHECK_KEYS_MAX`] keys.
@@ -129,7 +128,7 @@ struct LineDispatcher<'a> {
 }
 
 impl LineDispatcher<'_> {
-    async fn write_chunk(&mut self, lines: Vec<ImportLine>) -> Result<(), Failure> {
+    async fn write_chunk(&mut self, lines: Vec<ImportLine>) -> Result<(), BulkError> {
         // Counters cannot use write batches, because setting one takes several requests.
         let mut uses_batches = self.run.bucket.mode != Mode::Counter;
         if self.seen_keys.len() >= DUPLICATE_CHECK_KEYS_MAX {
@@ -202,10 +201,10 @@ impl LineDispatcher<'_> {
     }
 
     /// Waits until the workers have written their lines, or one has failed.
-    async fn wait_for_workers(&mut self) -> Result<(), Failure> {
+    async fn wait_for_workers(&mut self) -> Result<(), BulkError> {
         self.queues.fill(None);
         while let Some(ended) = self.workers.join_next().await {
-            ended.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))??;
+            ended??;
         }
         Ok(())
     }

@@ -33,9 +33,9 @@ use super::{
     row_parser::{BYTE_ORDER_MARK, TextLineReader},
 };
 use crate::{
-    failure::Failure,
+    environment::Environment,
+    error::{BulkError, QUOTED_BYTES_MAX},
     record::{BulkRecord, BulkSibling},
-    terminal::output::{QUOTED_BYTES_MAX, print_to_stderr},
 };
 
 /// The number of lines that are read ahead.
@@ -46,8 +46,8 @@ const READ_AHEAD_BYTES_MAX: usize = 4 << 20;
 const FORMAT_DETECTION_BYTES: usize = 1 << 16;
 
 /// The format of a line.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum LineFormat {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LineFormat {
     /// One JSON object per line.
     Jsonl,
     /// Key, tab, value.
@@ -58,7 +58,7 @@ pub(crate) enum LineFormat {
 
 impl LineFormat {
     /// Guesses the format from the beginning of a file and its name.
-    pub(crate) fn guess_format(head: &[u8], file: &Path) -> Result<Self, Failure> {
+    pub(crate) fn guess_format(head: &[u8], file: &Path) -> Result<Self, BulkError> {
         let head = head.strip_prefix(BYTE_ORDER_MARK).unwrap_or(head);
         let head = head.trim_ascii_start();
         let first = head.split(|byte| *byte == b'\n').next();
@@ -75,10 +75,10 @@ impl LineFormat {
         } else if head.starts_with(b"[") {
             let message = "a JSON array cannot be imported; convert it to one object per line \
                 with `jq -c '.[]'`";
-            Err(Failure::usage(message))
+            Err(BulkError::invalid(message))
         } else {
             let message = "cannot detect the format from the first line; specify it with --format";
-            Err(Failure::usage(message))
+            Err(BulkError::invalid(message))
         }
     }
 }
@@ -146,7 +146,7 @@ pub(crate) struct LineReader {
 }
 
 /// A line, a line that is invalid, or the error that ended the input.
-pub(crate) type LineResult = Result<Result<ImportLine, BadLine>, Failure>;
+pub(crate) type LineResult = Result<Result<ImportLine, BadLine>, BulkError>;
 
 /// The reading thread's end of the queue of lines.
 pub(super) struct LineSender {
@@ -155,16 +155,18 @@ pub(super) struct LineSender {
     bytes: usize,
     warnings: BTreeSet<&'static str>,
     sort_order: NumericSortOrderCheck,
+    env: &'static dyn Environment,
 }
 
 impl LineSender {
-    pub(super) fn channel() -> (Self, mpsc::Receiver<LineResult>) {
+    pub(super) fn channel(env: &'static dyn Environment) -> (Self, mpsc::Receiver<LineResult>) {
         let (queue, lines) = mpsc::channel(READ_AHEAD_LINES_MAX);
         let sender = Self {
             queue,
             bytes: 0,
             warnings: BTreeSet::new(),
             sort_order: NumericSortOrderCheck::default(),
+            env,
         };
         (sender, lines)
     }
@@ -189,12 +191,10 @@ impl LineSender {
         }
     }
 
-    /// Prints a warning, but only for the first line to which it applies.
+    /// Warns, but only for the first line to which it applies.
     fn warn_once(&mut self, number: u64, warning: &'static str) {
         if self.warnings.insert(warning) {
-            print_to_stderr(&format!(
-                "warning: line {number}, and possibly later lines: {warning}"
-            ));
+            self.env.note(&format!("warning: line {number}, and possibly later lines: {warning}"));
         }
     }
 
@@ -214,9 +214,10 @@ impl LineReader {
     /// is dropped.
     pub(crate) fn spawn_reader_thread(
         self,
+        env: &'static dyn Environment,
         input: Box<dyn BufRead + Send>,
     ) -> mpsc::Receiver<LineResult> {
-        let (mut sender, lines) = LineSender::channel();
+        let (mut sender, lines) = LineSender::channel(env);
         std::thread::spawn(move || {
             if let Err(error) = self.parse_and_queue_input(input, &mut sender) {
                 sender.send(Err(error));
@@ -229,7 +230,7 @@ impl LineReader {
         &self,
         mut input: Box<dyn BufRead + Send>,
         sender: &mut LineSender,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BulkError> {
         let head = input.fill_buf()?;
         let first = head.split(|byte| *byte == b'\n').next().unwrap_or(head);
         if is_utf16(first) {
@@ -239,7 +240,7 @@ impl LineReader {
         let is_table = self.format != LineFormat::Jsonl && self.key_field.is_some();
         let is_line = |part: &[u8]| self.parse(1, Bytes::copy_from_slice(part)).is_ok();
         if has_only_cr && !is_table && first.split(|byte| *byte == b'\r').take(2).all(is_line) {
-            return Err(Failure::usage(
+            return Err(BulkError::invalid(
                 "the input has lines that end with CR alone, which is not supported; nothing was \
                  imported. To convert it: tr '\\r' '\\n' < FILE",
             ));
@@ -257,7 +258,7 @@ impl LineReader {
         &self,
         mut text: TextLineReader,
         sender: &mut LineSender,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BulkError> {
         while sender.is_receiver_alive()
             && let Some(mut line) = text.next_line()?
         {
@@ -282,11 +283,11 @@ impl LineReader {
         &self,
         mut text: TextLineReader,
         sender: &mut LineSender,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BulkError> {
         let separator = if self.format == LineFormat::Csv { b',' } else { b'\t' };
         let names = text.next_row(separator)?.map_or_else(|| Ok(Vec::new()), |row| row.fields);
         let names = names.map_err(|problem| {
-            Failure::usage(format!(
+            BulkError::invalid(format!(
                 "nothing was imported, because the header is invalid: {problem}"
             ))
         })?;
@@ -449,10 +450,10 @@ fn extract_json_field(field: &str, line: &[u8]) -> Result<Bytes, String> {
     }
 }
 
-fn check_distinct_columns(names: &[String]) -> Result<(), Failure> {
+fn check_distinct_columns(names: &[String]) -> Result<(), BulkError> {
     let mut seen = BTreeSet::new();
     match names.iter().find(|name| !seen.insert(*name)) {
-        Some(name) => Err(Failure::usage(format!(
+        Some(name) => Err(BulkError::invalid(format!(
             "the header contains column {} twice; nothing was imported. Rename one of the columns",
             escape_line(format_args!("{name:?}"), QUOTED_BYTES_MAX)
         ))),
@@ -461,11 +462,11 @@ fn check_distinct_columns(names: &[String]) -> Result<(), Failure> {
 }
 
 /// Returns the index of a column, which is given by its name or by a JSON pointer.
-fn column_index(names: &[String], field: &str) -> Result<usize, Failure> {
+fn column_index(names: &[String], field: &str) -> Result<usize, BulkError> {
     let at = names.iter().position(|name| name == field || json_pointer_to(name) == field);
     at.ok_or_else(|| {
         let names = escape_line(names.join(", "), QUOTED_BYTES_MAX);
-        Failure::usage(format!("there is no column {field:?} among {names}"))
+        BulkError::invalid(format!("there is no column {field:?} among {names}"))
     })
 }
 
@@ -519,8 +520,8 @@ fn row_to_json(names: &[String], row: &[String], numbers: &[usize]) -> Result<By
     Ok(format!("{{{}}}", fields.join(",")).into())
 }
 
-fn utf16_error() -> Failure {
-    Failure::usage(
+fn utf16_error() -> BulkError {
+    BulkError::invalid(
         "the input is UTF-16, which is not supported; nothing was imported. To convert it: iconv \
          -f UTF-16 -t UTF-8 FILE",
     )
@@ -549,7 +550,7 @@ mod tests {
     }
 
     fn parse_all(format: LineFormat, text: &'static [u8]) -> Vec<Result<(Bytes, Bytes), u64>> {
-        let mut receiver = lines(format).spawn_reader_thread(Box::new(text));
+        let mut receiver = lines(format).spawn_reader_thread(&crate::Silent, Box::new(text));
         let mut found = Vec::new();
         while let Some(line) = receiver.blocking_recv() {
             let line = line.unwrap();
@@ -728,7 +729,7 @@ mod tests {
             (tsv, b"k\tv\rl\tw\r", "CR alone"),
             (jsonl, b"{\"id\":1}\r{\"id\":2}", "CR alone"),
         ] {
-            let mut receiver = lines(format).spawn_reader_thread(Box::new(text));
+            let mut receiver = lines(format).spawn_reader_thread(&crate::Silent, Box::new(text));
             let failure = receiver.blocking_recv().unwrap().unwrap_err();
             assert!(failure.message.contains(why), "{failure}");
             assert!(receiver.blocking_recv().is_none());

@@ -2,32 +2,36 @@
 
 use std::io::{BufRead as _, Cursor};
 
-use clap::{Args as _, Command, FromArgMatches as _};
 use quorate_model::{json::ConflictTree, limits::RestoreLimits};
 use quorate_redis::rdb::{RdbImportSettings, SnapshotEntry, SnapshotReader};
 use quorate_wire::{BucketInfo, Mode};
 
 use super::{
-    ImportArgs,
+    Import, InputOptions,
     counter_value::extract_count,
     line_reader::{ImportLine, LineSender, decompress_if_gzip},
 };
-use crate::record::BulkRecord;
+use crate::{environment::Silent, record::BulkRecord};
 
 /// Lines and values are limited to this many bytes, so that a short input can exceed the limits.
 const BYTES_MAX: usize = 1_000;
 
-/// Parses `file` as `quorate import` with these `options` does, and prepares each line for a bucket of
+/// Parses `file` as an import with these options does, and prepares each line for a bucket of
 /// documents and for one of counters. Returns the number of valid lines, or `None` if the file is rejected.
 ///
 /// # Panics
 ///
-/// If the options are invalid, or if a line of an export changes when it is written and read again.
-pub fn read_import_offline(options: &[&str], file: Vec<u8>) -> Option<usize> {
-    let words = ["import", "bucket", "file"].iter().chain(options);
-    let matches = ImportArgs::augment_args(Command::new("import")).try_get_matches_from(words);
-    let args = matches.and_then(|matches| ImportArgs::from_arg_matches(&matches));
-    let args = args.expect("the options are valid");
+/// If a line of an export changes when it is written and read again.
+pub fn read_import_offline(input: InputOptions, file: Vec<u8>) -> Option<usize> {
+    let args = Import {
+        bucket: "bucket".to_owned(),
+        file: "file".into(),
+        input,
+        replace: false,
+        concurrency: 1,
+        retry_for: None,
+        env: &Silent,
+    };
     let mut input = decompress_if_gzip(Box::new(Cursor::new(file))).ok()?;
     let mut valid = 0;
     if args.is_redis_snapshot(input.fill_buf().ok()?).ok()? {
@@ -48,9 +52,9 @@ pub fn read_import_offline(options: &[&str], file: Vec<u8>) -> Option<usize> {
     }
     let mut reader = args.line_reader(input.fill_buf().ok()?).ok()?;
     reader.bytes_max = BYTES_MAX;
-    let (mut sender, mut lines) = LineSender::channel();
+    let (mut sender, mut lines) = LineSender::channel(&Silent);
     let thread = std::thread::spawn(move || reader.parse_and_queue_input(input, &mut sender));
-    let key_fields: Vec<_> = args.key.iter().chain(&args.sort).cloned().collect();
+    let key_fields: Vec<_> = args.input.key.iter().chain(&args.input.sort).cloned().collect();
     while let Some(line) = lines.blocking_recv() {
         if let Ok(Ok(line)) = line {
             prepare_line(line, &key_fields);

@@ -11,7 +11,7 @@ use std::{
 use quorate_redis::rdb::{
     RdbErrorAtOffset, RdbImportSettings, SnapshotEntry, SnapshotReader, SnapshotRecord,
 };
-use quorate_wire::{BucketInfo, ErrorCode, Mode};
+use quorate_wire::{BucketInfo, Mode};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
@@ -19,11 +19,11 @@ use super::{
     skipped_entries::{EntrySkipReason, SkippedEntries},
 };
 use crate::{
-    failure::Failure,
+    environment::Environment,
+    error::{BulkError, ErrorKind},
     progress::ProgressDisplayTask,
     progress_counters::ProgressCounters,
     record::{BulkRecord, BulkSibling, ClusterTimeAtStart},
-    terminal::output::print_to_stderr,
 };
 
 /// An open snapshot. Both passes read the same file, even if a server saves a new one under its name.
@@ -41,14 +41,14 @@ impl SnapshotFile {
     /// Copies input that can be read only once into a temporary file.
     pub(super) async fn spool_to_temp_file(
         mut input: Box<dyn BufRead + Send>,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, BulkError> {
         let copy = run_on_new_thread(move || {
             let mut file = tempfile::tempfile()?;
             io::copy(&mut input, &mut file)?;
             Self::new(file)
         });
         copy.await?.map_err(|error| {
-            Failure::usage(format!(
+            BulkError::invalid(format!(
                 "the snapshot cannot be copied into a temporary file: {error}; nothing was imported"
             ))
         })
@@ -59,19 +59,19 @@ impl SnapshotFile {
         Some(((&*self.file).stream_position().ok()?, self.size))
     }
 
-    fn reader_from_start(&self) -> Result<SnapshotReader<Box<dyn BufRead + Send>>, Failure> {
+    fn reader_from_start(&self) -> Result<SnapshotReader<Box<dyn BufRead + Send>>, BulkError> {
         (&*self.file).rewind()?;
         let input = BufReader::with_capacity(1 << 16, self.file.clone());
         SnapshotReader::new(decompress_if_gzip(Box::new(input))?).map_err(unreadable_snapshot_error)
     }
 
     /// Reads the whole snapshot, and fails if it is corrupt.
-    pub(super) async fn check_integrity(&self) -> Result<(), Failure> {
+    pub(super) async fn check_integrity(&self, env: &dyn Environment) -> Result<(), BulkError> {
         let tally = Arc::new(ProgressCounters::default());
         let watched = self.clone();
         let file = self.clone();
         let progress =
-            ProgressDisplayTask::start_display(tally.clone(), "keys checked", move || {
+            ProgressDisplayTask::start_display(env, tally.clone(), "keys checked", move || {
                 watched.position_and_file_size()
             });
         let checked = run_on_new_thread(move || {
@@ -79,23 +79,23 @@ impl SnapshotFile {
             while reader.next_entry().map_err(unreadable_snapshot_error)?.is_some() {
                 tally.add_done(1);
             }
-            Ok::<_, Failure>(reader)
+            Ok::<_, BulkError>(reader)
         });
         let checked = checked.await;
         progress.stop_display().await;
-        let reader = checked?.map_err(|failure| Failure {
+        let reader = checked?.map_err(|failure| BulkError {
             message: format!("{failure}; nothing was imported"),
             advice: Some("fetch a new snapshot: redis-cli --rdb dump.rdb".to_owned()),
             ..failure
         })?;
         if reader.is_cluster_shard() {
-            print_to_stderr(
+            env.note(
                 "the snapshot contains only one shard of a Redis Cluster; import the snapshots of \
                  the other primaries too",
             );
         }
         if !reader.is_checksum_verified() {
-            print_to_stderr("the snapshot has no checksum, so corrupt values cannot be detected");
+            env.note("the snapshot has no checksum, so corrupt values cannot be detected");
         }
         Ok(())
     }
@@ -103,12 +103,13 @@ impl SnapshotFile {
     /// Starts reading one database. Returns a channel of lines, and a future for the skipped entries.
     pub(super) fn start_reading_database(
         self,
+        env: &'static dyn Environment,
         database: u16,
         bucket: &BucketInfo,
         start: ClusterTimeAtStart,
-    ) -> (mpsc::Receiver<LineResult>, impl Future<Output = Result<SkippedEntries, Failure>> + use<>)
+    ) -> (mpsc::Receiver<LineResult>, impl Future<Output = Result<SkippedEntries, BulkError>> + use<>)
     {
-        let (mut sender, lines) = LineSender::channel();
+        let (mut sender, lines) = LineSender::channel(env);
         let is_document = bucket.mode == Mode::Document;
         // A document keeps its fields in one record, even in a sorted bucket.
         let is_sorted = bucket.sorted && !is_document;
@@ -133,7 +134,7 @@ impl SnapshotFile {
         &self,
         target: impl Fn() -> RdbImportSettings,
         sender: &mut LineSender,
-    ) -> Result<SkippedEntries, Failure> {
+    ) -> Result<SkippedEntries, BulkError> {
         let mut reader = self.reader_from_start()?;
         let mut skipped = SkippedEntries::default();
         let mut number = 0;
@@ -170,19 +171,19 @@ fn to_import_line(number: u64, record: SnapshotRecord) -> ImportLine {
     ImportLine::from_record(number, record)
 }
 
-fn unreadable_snapshot_error(error: RdbErrorAtOffset) -> Failure {
-    Failure::usage(format!("the Redis snapshot cannot be read: {error}"))
+fn unreadable_snapshot_error(error: RdbErrorAtOffset) -> BulkError {
+    BulkError::invalid(format!("the Redis snapshot cannot be read: {error}"))
 }
 
 /// Runs blocking work on a new thread. Unlike `spawn_blocking`, this does not delay the program's exit.
 pub(super) fn run_on_new_thread<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-) -> impl Future<Output = Result<T, Failure>> {
+) -> impl Future<Output = Result<T, BulkError>> {
     let (sender, result) = oneshot::channel();
     std::thread::spawn(move || drop(sender.send(work())));
     async {
         let stopped =
-            |_| Failure::new(ErrorCode::Internal, "the input reader stopped unexpectedly");
+            |_| BulkError::new(ErrorKind::Internal, "the input reader stopped unexpectedly");
         result.await.map_err(stopped)
     }
 }

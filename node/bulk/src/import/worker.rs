@@ -30,7 +30,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use super::{counter_value::extract_count, line_reader::ImportLine};
 use crate::{
     batcher::BucketBatchers,
-    failure::Failure,
+    error::{BulkError, ErrorKind},
     progress_counters::ProgressCounters,
     record::{
         BulkRecord, BulkSibling, CounterExpiry, RecordWriteOutcome, RecordWriter, WritePurpose,
@@ -163,7 +163,7 @@ impl ImportWorker {
     pub(super) async fn run(
         self: Arc<Self>,
         mut jobs: mpsc::Receiver<QueuedLine>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BulkError> {
         let mut postponed: BTreeMap<Name, (ImportLine, _)> = BTreeMap::new();
         let mut unmatched: HashMap<u64, RejectedLines> = HashMap::new();
         while let Some(QueuedLine { line, repeats_key, retry_id, _permit }) = jobs.recv().await {
@@ -265,12 +265,12 @@ impl ImportWorker {
     fn count_line_result(
         &self,
         line: &ImportLine,
-        result: Result<(), Failure>,
-    ) -> Result<(), Failure> {
+        result: Result<(), BulkError>,
+    ) -> Result<(), BulkError> {
         match result {
             Ok(()) => self.tally.add_done(1),
             Err(mut failure) => {
-                if matches!(failure.code, ErrorCode::Denied | ErrorCode::UnknownBucket) {
+                if matches!(failure.code(), ErrorCode::Denied | ErrorCode::UnknownBucket) {
                     return Err(failure);
                 }
                 if self.source == ImportInputKind::Snapshot {
@@ -288,7 +288,7 @@ impl ImportWorker {
         repeats_key: bool,
         retry_id: Option<OpId>,
         different: DifferentValue,
-    ) -> Result<LineWriteOutcome, Failure> {
+    ) -> Result<LineWriteOutcome, BulkError> {
         if let Some(writer) = &self.writer {
             let outcome = if self.source == ImportInputKind::Values {
                 self.set_counter(writer, line, different).await?
@@ -321,8 +321,8 @@ impl ImportWorker {
         writer: &RecordWriter,
         line: &ImportLine,
         different: DifferentValue,
-    ) -> Result<RecordWriteOutcome, Failure> {
-        let count = extract_count(&line.value, &self.key_fields).map_err(Failure::usage)?;
+    ) -> Result<RecordWriteOutcome, BulkError> {
+        let count = extract_count(&line.value, &self.key_fields).map_err(BulkError::invalid)?;
         let record = BulkRecord { key: line.key.clone(), siblings: Vec::new() };
         let mut backoff = Backoff::new(&self.tally, self.retry_for);
         writer
@@ -338,7 +338,7 @@ impl ImportWorker {
 
     /// Fails if a counter differs from its line's count. An application may have incremented it, and
     /// during a failure, two imports may both have found it absent.
-    async fn verify_counter_value(&self, line: &ImportLine) -> Result<(), Failure> {
+    async fn verify_counter_value(&self, line: &ImportLine) -> Result<(), BulkError> {
         let parse = |text: &[u8]| str::from_utf8(text).ok()?.trim().parse::<i128>().ok();
         let expected = match &line.siblings[..] {
             // The value may have expired since it was written.
@@ -355,7 +355,7 @@ impl ImportWorker {
                 "the counter was set to {expected} but is now {found}, because a client or another import \
                  has changed it; if that is not intended, repeat this import with --replace"
             );
-            return Err(Failure::new(ErrorCode::Conflict, message));
+            return Err(BulkError::new(ErrorKind::Conflict, message));
         }
         Ok(())
     }
@@ -377,7 +377,7 @@ impl ImportWorker {
         &self,
         put: Put,
         retry_id: Option<OpId>,
-    ) -> Result<LineWriteOutcome, Failure> {
+    ) -> Result<LineWriteOutcome, BulkError> {
         let op = retry_id.unwrap_or_else(|| self.client.op_id());
         let mut backoff = Backoff::new(&self.tally, self.retry_for);
         let mut attempt = match retry_id {
@@ -385,7 +385,7 @@ impl ImportWorker {
             None => raw::with_fresh_op_id(put.clone(), op),
         };
         while let Err(failure) = self.batchers.puts.send(attempt).await {
-            if failure.code == ErrorCode::Conflict {
+            if failure.code() == ErrorCode::Conflict {
                 return Ok(LineWriteOutcome::KeyExists);
             }
             backoff.on_error(failure).await?;
@@ -395,7 +395,7 @@ impl ImportWorker {
     }
 
     /// Writes a line whose key probably has no value yet.
-    async fn write_if_absent(&self, line: &ImportLine) -> Result<LineWriteOutcome, Failure> {
+    async fn write_if_absent(&self, line: &ImportLine) -> Result<LineWriteOutcome, BulkError> {
         let op = derive_op_id(&self.op_id_seed, line, None);
         let mut backoff = Backoff::new(&self.tally, self.retry_for);
         loop {
@@ -415,7 +415,7 @@ impl ImportWorker {
                     });
                 }
                 Err(failure) => {
-                    if matches!(failure.code, ErrorCode::Conflict | ErrorCode::TooManySiblings) {
+                    if matches!(failure.code(), ErrorCode::Conflict | ErrorCode::TooManySiblings) {
                         return Ok(LineWriteOutcome::KeyExists);
                     }
                     backoff.on_error(failure).await?;
@@ -429,7 +429,7 @@ impl ImportWorker {
         &self,
         line: &ImportLine,
         different: DifferentValue,
-    ) -> Result<LineWriteOutcome, Failure> {
+    ) -> Result<LineWriteOutcome, BulkError> {
         let mut backoff = Backoff::new(&self.tally, self.retry_for);
         let new = [BulkSibling { value: line.value.clone(), ..BulkSibling::default() }];
         let keeps = different == DifferentValue::Keep;
@@ -450,7 +450,7 @@ impl ImportWorker {
                 if matches!(self.put_document(put, None).await?, LineWriteOutcome::Written) {
                     return Ok(LineWriteOutcome::Written);
                 }
-                Failure::new(ErrorCode::Conflict, "the document keeps changing")
+                BulkError::new(ErrorKind::Conflict, "the document keeps changing")
             } else {
                 // A context changes with every write, so the id is new even without the random seed, and a
                 // TTL is renewed. Without that seed, concurrent imports are deduplicated too.
@@ -475,10 +475,10 @@ impl ImportWorker {
         &self,
         put: Put,
         backoff: &mut Backoff<'_>,
-    ) -> Result<Option<Failure>, Failure> {
+    ) -> Result<Option<BulkError>, BulkError> {
         while let Err(failure) = self.batchers.puts.send(put.clone()).await {
             if matches!(
-                failure.code,
+                failure.code(),
                 ErrorCode::Conflict | ErrorCode::TooManySiblings | ErrorCode::OpIdReused
             ) {
                 return Ok(Some(failure));
@@ -492,7 +492,7 @@ impl ImportWorker {
         &self,
         line: &ImportLine,
         backoff: &mut Backoff<'_>,
-    ) -> Result<GetReply, Failure> {
+    ) -> Result<GetReply, BulkError> {
         loop {
             let get = self.client.bucket(self.bucket.as_str()).get(&line.key.key);
             match self.batchers.gets.send(get.sort(&line.key.sort)).await {
@@ -503,9 +503,9 @@ impl ImportWorker {
     }
 }
 
-fn rejection() -> Failure {
-    Failure::new(
-        ErrorCode::Conflict,
+fn rejection() -> BulkError {
+    BulkError::new(
+        ErrorKind::Conflict,
         "the key already has a different value, which was kept; to overwrite it, repeat the import with \
          --replace",
     )

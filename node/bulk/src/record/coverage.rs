@@ -9,7 +9,7 @@ use quorate_client::{Client, Get, Keys, raw};
 use quorate_model::format_gate::SWEEPS;
 use quorate_wire::{BucketInfo, Cause, Coverage, ErrorCode, Mode, NodeStatus};
 
-use crate::{failure::Failure, retry::Backoff};
+use crate::{error::BulkError, retry::Backoff};
 
 /// How long a scan waits for unreachable nodes, unless `--timeout` is given.
 pub(crate) const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,7 +41,7 @@ impl ScanCoverage {
         client: &Client,
         bucket: &BucketInfo,
         timeout: Duration,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, BulkError> {
         let began = Instant::now();
         let (is_finalized, elsewhere) = loop {
             let status = client.admin().status().await?;
@@ -95,12 +95,12 @@ impl ScanCoverage {
     /// settled for fewer nodes instead.
     pub(super) async fn on_error(
         &mut self,
-        failure: Failure,
+        failure: BulkError,
         backoff: &mut Backoff<'_>,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, BulkError> {
         let lacks_nodes = matches!(failure.cause, Some(Cause::ReadQuorum | Cause::Quorum));
         let lower = match self.method {
-            _ if failure.code != ErrorCode::Unavailable => None,
+            _ if failure.code() != ErrorCode::Unavailable => None,
             ReadMethod::Sweep(Coverage::Complete) if lacks_nodes => {
                 Some(ReadMethod::Sweep(Coverage::MajoritySide))
             }
@@ -113,7 +113,7 @@ impl ScanCoverage {
         let Some(lower) = lower else {
             return backoff.on_error(failure).await.map(|()| false);
         };
-        let reason = failure.problem.as_deref().unwrap_or(&failure.message).to_owned();
+        let reason = failure.problem().unwrap_or(&failure.message).to_owned();
         // Nodes that are merely slow get all the time that `backoff` allows.
         let is_overdue = failure.cause == Some(Cause::ReadQuorum)
             && self.timeout <= self.failing_since.get_or_insert_with(Instant::now).elapsed();

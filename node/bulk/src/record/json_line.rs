@@ -26,16 +26,20 @@ pub(crate) const RECORD_LINE_BYTES_MAX: usize = 6 * RESPONSE_BYTES_MAX;
 
 /// A key with all its live values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct BulkRecord {
-    pub(crate) key: Name,
-    pub(crate) siblings: Vec<BulkSibling>,
+pub struct BulkRecord {
+    /// The key, and the sort key of an item.
+    pub key: Name,
+    /// The values. A deleted key has none.
+    pub siblings: Vec<BulkSibling>,
 }
 
 /// A value, when it expires, and its media type.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct BulkSibling {
-    pub(crate) value: Bytes,
-    pub(crate) expires_at_ms: Option<u64>,
+pub struct BulkSibling {
+    /// The value.
+    pub value: Bytes,
+    /// When it expires, in Unix milliseconds.
+    pub expires_at_ms: Option<u64>,
     pub(crate) content_type: Option<ContentType>,
     pub(crate) conflicts: Conflicts,
 }
@@ -171,7 +175,7 @@ struct SiblingJsonInput {
 
 impl BulkRecord {
     /// Creates a record from the live versions that a read has returned.
-    pub(crate) fn new(key: Name, versions: Vec<Version>) -> Self {
+    pub fn new(key: Name, versions: Vec<Version>) -> Self {
         let siblings = versions.into_iter().filter_map(|version| {
             Some(BulkSibling {
                 value: version.value?,
@@ -192,7 +196,7 @@ impl BulkRecord {
     }
 
     /// Like [`to_line`](Self::to_line), but an item of a sorted bucket has even an empty sort key.
-    pub(crate) fn to_listed_line(&self, is_sorted: bool) -> Vec<u8> {
+    pub fn to_listed_line(&self, is_sorted: bool) -> Vec<u8> {
         let siblings = self.siblings.iter().map(|sibling| SiblingJsonView {
             value: ValueView::new(&sibling.value),
             content_type: sibling.content_type.as_ref(),
@@ -232,12 +236,13 @@ impl BulkRecord {
         Ok(Self { key, siblings: siblings.collect::<Result<_, String>>()? })
     }
 
-    pub(crate) fn has_conflicts(&self) -> bool {
+    /// True for a document with concurrent values of a field.
+    pub fn has_conflicts(&self) -> bool {
         self.siblings.iter().any(|value| !value.conflicts.is_empty())
     }
 
     /// True for a document that is too large for an ordinary put. Merging concurrent writes can produce one.
-    pub(crate) fn is_oversized_document(&self, bucket: &BucketInfo) -> bool {
+    pub fn is_oversized_document(&self, bucket: &BucketInfo) -> bool {
         let is_oversized = |BulkSibling { value, .. }: &BulkSibling| {
             json::parse_with_field_limit(value, RestoreLimits::HIGHEST.fields).is_ok_and(|object| {
                 value.len() > bucket.value_bytes_max as usize

@@ -9,10 +9,10 @@ use quorate_client::{Cursor, Error, Keys, raw};
 use quorate_core::{encode_listing_cursor, unverified_cursor_position};
 use quorate_model::storage::RecordKey;
 use quorate_runtime::message::BucketId;
-use quorate_wire::{ErrorCode, KeysReply};
+use quorate_wire::KeysReply;
 use tokio::task::{JoinHandle, yield_now};
 
-use crate::failure::Failure;
+use crate::error::BulkError;
 
 /// The keys after `cursor` whose ring token is at most `last_token`.
 struct TokenRange {
@@ -60,7 +60,7 @@ impl ParallelKeyListing {
         keys: &Keys,
         limit: u32,
         concurrency: usize,
-    ) -> Result<Option<KeysReply>, Failure> {
+    ) -> Result<Option<KeysReply>, BulkError> {
         if let Some(range) = self.unfinished.take() {
             self.requests.push_front(spawn_range_request(keys, limit, range));
         }
@@ -72,7 +72,7 @@ impl ParallelKeyListing {
         // Let the spawned requests start now, or the nodes would idle while ready pages are processed.
         yield_now().await;
         let response = self.requests.next().await.transpose();
-        match response.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))? {
+        match response? {
             None => Ok(None),
             Some((range, limit, Ok(page))) => {
                 Ok(Some(self.schedule_rest_of_range(&range, limit, page)))

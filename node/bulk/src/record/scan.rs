@@ -15,8 +15,16 @@ use quorate_runtime::message::BucketId;
 use quorate_wire::{BucketInfo, ErrorCode, GetReply, KeyItem, KeysReply, Name};
 use serde::{Deserialize, Serialize};
 
-use super::{coverage::ScanCoverage, json_line::BulkRecord, parallel_listing::ParallelKeyListing};
-use crate::{failure::Failure, progress_counters::ProgressCounters, retry::Backoff};
+use super::{
+    coverage::{ScanCoverage, UNREACHABLE_TIMEOUT},
+    json_line::BulkRecord,
+    parallel_listing::ParallelKeyListing,
+};
+use crate::{
+    error::{BulkError, ErrorKind},
+    progress_counters::ProgressCounters,
+    retry::Backoff,
+};
 
 /// How long a read that misses its quorum is retried, unless `--timeout` is given.
 const DEFAULT_READ_RETRY_TIMEOUT: Duration = Duration::from_mins(1);
@@ -42,7 +50,7 @@ const DUTY_CYCLE_MIN_PERMILLE: u32 = 200;
 const THROTTLE_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// All keys of a bucket with their values, in the order of their tokens.
-pub(crate) struct BucketScan<'a> {
+pub struct BucketScan<'a> {
     reader: ValueReader<'a>,
     /// `None` if the keys come from `known_keys` instead.
     listing: Option<ParallelKeyListing>,
@@ -84,14 +92,15 @@ struct ValueReader<'a> {
 
 /// One page of a bucket's keys, with the values that were read for them.
 #[derive(Debug, Default)]
-pub(crate) struct ValuePage {
-    pub(crate) records: Vec<BulkRecord>,
+pub struct ValuePage {
+    /// The keys that were read.
+    pub records: Vec<BulkRecord>,
     /// A summary of every key of the page in order, including the unchanged keys that were not read.
     pub(crate) summaries: Vec<(Name, ValueSummary)>,
     /// The keys that no replica can read, and why.
-    pub(crate) corrupt: Vec<(Name, Failure)>,
+    pub corrupt: Vec<(Name, BulkError)>,
     /// Why this page or an earlier one may lack acknowledged writes.
-    pub(crate) gap: Option<String>,
+    pub gap: Option<String>,
     /// Where the next page begins.
     pub(crate) cursor: Option<Bytes>,
     /// The fraction of the time that the busiest node can spare for background reads, in thousandths.
@@ -99,6 +108,19 @@ pub(crate) struct ValuePage {
 }
 
 impl<'a> BucketScan<'a> {
+    /// Starts at the first key. Waits for unreachable nodes, and retries a failed read, for `retry_for`.
+    pub async fn start(
+        client: &'a Client,
+        bucket: &'a BucketInfo,
+        retry_for: Option<Duration>,
+        tally: &'a ProgressCounters,
+    ) -> Result<Self, BulkError> {
+        let coverage =
+            ScanCoverage::plan(client, bucket, retry_for.unwrap_or(UNREACHABLE_TIMEOUT)).await?;
+        let seed = raw::ring(client).await?.ring.seed();
+        Self::new(client, bucket, seed, coverage, retry_for, Bytes::new(), tally)
+    }
+
     /// Starts after `cursor`, which is empty or comes from an earlier page. A read that fails is retried for
     /// `retry_for`. `seed` is the ring's hash seed.
     pub(crate) fn new(
@@ -109,7 +131,7 @@ impl<'a> BucketScan<'a> {
         retry_for: Option<Duration>,
         cursor: Bytes,
         tally: &'a ProgressCounters,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, BulkError> {
         let reader = ValueReader {
             client,
             bucket: &bucket.name,
@@ -159,7 +181,7 @@ impl<'a> BucketScan<'a> {
         Some(KeysReply { items, cursor: cursors.pop(), background_share: None })
     }
 
-    async fn next_key_page(&mut self) -> Result<Option<KeysReply>, Failure> {
+    async fn next_key_page(&mut self) -> Result<Option<KeysReply>, BulkError> {
         let Some(listing) = &mut self.listing else {
             return Ok(self.next_prelisted_page());
         };
@@ -189,7 +211,7 @@ impl<'a> BucketScan<'a> {
     }
 
     /// Returns the next page, or `None` at the end.
-    pub(crate) async fn next(&mut self) -> Result<Option<ValuePage>, Failure> {
+    pub async fn next(&mut self) -> Result<Option<ValuePage>, BulkError> {
         let began = Instant::now();
         let Some(page) = self.next_key_page().await? else {
             return Ok(None);
@@ -243,7 +265,7 @@ impl<'a> ValueReader<'a> {
         &mut self,
         items: &[KeyItem],
         mut pending: Vec<usize>,
-    ) -> Result<BTreeMap<usize, Result<GetReply, Error>>, Failure> {
+    ) -> Result<BTreeMap<usize, Result<GetReply, Error>>, BulkError> {
         let mut backoff = self.backoff();
         let mut results = BTreeMap::new();
         let mut is_retry = false;
@@ -291,7 +313,7 @@ impl<'a> ValueReader<'a> {
         &mut self,
         page: KeysReply,
         unchanged: Vec<Option<ValueSummary>>,
-    ) -> Result<ValuePage, Failure> {
+    ) -> Result<ValuePage, BulkError> {
         let pending = (0..page.items.len())
             .filter(|at| unchanged[*at].is_none() && page.items[*at].values.is_none())
             .collect();
@@ -352,15 +374,16 @@ impl<'a> ValueReader<'a> {
 }
 
 /// Returns the id of a bucket. Fails if the settings lack it, since any default would name another bucket.
-pub(crate) fn bucket_id(bucket: &BucketInfo) -> Result<BucketId, Failure> {
-    bucket.id.map(BucketId).ok_or_else(Failure::unexpected_response)
+pub(crate) fn bucket_id(bucket: &BucketInfo) -> Result<BucketId, BulkError> {
+    let message = "the node sent an unexpected type of response; please report this as a bug";
+    bucket.id.map(BucketId).ok_or_else(|| BulkError::new(ErrorKind::Internal, message))
 }
 
 /// Fails with `unknown_bucket` if the bucket was dropped, even if a new bucket has its name now.
-pub(crate) async fn check_bucket_not_dropped(
+pub async fn check_bucket_not_dropped(
     client: &Client,
     bucket: &BucketInfo,
-) -> Result<(), Failure> {
+) -> Result<(), BulkError> {
     let now = client.admin().bucket(&bucket.name).await?;
     // A swap followed by a rollback keeps the bucket id, but changes `feed_starts`.
     let is_rolled_back =
@@ -373,7 +396,7 @@ pub(crate) async fn check_bucket_not_dropped(
          command",
         bucket.name
     );
-    Err(Failure::new(ErrorCode::UnknownBucket, message))
+    Err(BulkError::new(ErrorKind::NoBucket, message))
 }
 
 fn is_transient(error: &Error) -> bool {

@@ -14,8 +14,11 @@ use quorate_wire::{
 
 use super::json_line::{BulkRecord, BulkSibling};
 use crate::{
-    batcher::BucketBatchers, failure::Failure, progress_counters::ProgressCounters,
-    record::existing_values::DifferentValue, retry::Backoff,
+    batcher::BucketBatchers,
+    error::{BulkError, ErrorKind},
+    progress_counters::ProgressCounters,
+    record::existing_values::DifferentValue,
+    retry::Backoff,
 };
 
 /// The timeout of a request for a key that is larger than any single value.
@@ -53,7 +56,7 @@ pub(crate) enum RecordWriteOutcome {
 
 /// When a restore or an import began, by the cluster's clock, because the clock of this machine may be wrong.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ClusterTimeAtStart {
+pub struct ClusterTimeAtStart {
     /// The cluster's time at the start of the restore, in Unix milliseconds.
     cluster_ms: u64,
     instant: Instant,
@@ -66,7 +69,7 @@ impl ClusterTimeAtStart {
         client: &Client,
         instant: Instant,
         retry_for: Option<Duration>,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, BulkError> {
         let tally = ProgressCounters::default();
         let mut backoff = Backoff::new(&tally, retry_for.or(Some(CLUSTER_TIME_TIMEOUT)));
         loop {
@@ -79,7 +82,7 @@ impl ClusterTimeAtStart {
                 let message = "the nodes have not synchronized with cluster time yet; nothing was \
                     written. A majority of the nodes must be up: check quorate cluster status, \
                     then try again";
-                let failure = Failure::new(ErrorCode::Unavailable, message);
+                let failure = BulkError::new(ErrorKind::Cluster(ErrorCode::Unavailable), message);
                 backoff.wait_before_retry(failure).await?;
                 // A status request makes the node compare clocks with all members, so the next
                 // attempt may get the time.
@@ -96,7 +99,7 @@ impl ClusterTimeAtStart {
 
 /// Returns the cluster time in Unix milliseconds. If the client has no estimate, fetches one, retrying for
 /// `retry_for`, or indefinitely if that is `None`.
-async fn cluster_time_ms(client: &Client, retry_for: Option<Duration>) -> Result<u64, Failure> {
+async fn cluster_time_ms(client: &Client, retry_for: Option<Duration>) -> Result<u64, BulkError> {
     if let known_ms @ 1.. = raw::cluster_time_ms(client) {
         return Ok(known_ms);
     }
@@ -183,7 +186,7 @@ impl RecordWriter {
         mut retry_id: Option<OpId>,
         different: DifferentValue,
         tally: &ProgressCounters,
-    ) -> Result<RecordWriteOutcome, Failure> {
+    ) -> Result<RecordWriteOutcome, BulkError> {
         let mut record = record.clone();
         if record.siblings.iter().any(|value| value.expires_at_ms.is_some()) {
             let now_ms = cluster_time_ms(&self.client, self.retry_for).await?;
@@ -227,7 +230,7 @@ impl RecordWriter {
                 return Ok(outcome);
             };
             if !matches!(
-                failure.code,
+                failure.code(),
                 ErrorCode::Conflict | ErrorCode::Stale | ErrorCode::TooManySiblings
             ) {
                 return Err(failure);
@@ -296,7 +299,7 @@ impl RecordWriter {
         &self,
         record: &BulkRecord,
         backoff: &mut Backoff<'_>,
-    ) -> Result<GetReply, Failure> {
+    ) -> Result<GetReply, BulkError> {
         loop {
             let get = self
                 .client
@@ -318,7 +321,7 @@ impl RecordWriter {
         first: &BulkSibling,
         seen: Option<&Context>,
         different: DifferentValue,
-    ) -> Result<Put, Failure> {
+    ) -> Result<Put, BulkError> {
         let Self { client, bucket, .. } = self;
         let put = if self.uses_restore_request(record) {
             build_restore_request(client, bucket, record, self.began)?.context(seen)
@@ -342,7 +345,7 @@ impl RecordWriter {
         different: DifferentValue,
         retry_id: Option<OpId>,
         backoff: &mut Backoff<'_>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BulkError> {
         let Self { client, bucket, .. } = self;
         let Some(first) = record.siblings.first() else {
             let delete = client
@@ -357,8 +360,8 @@ impl RecordWriter {
         let id = retry_id.unwrap_or_else(|| client.op_id());
         let begin = if retry_id.is_some() { Put::retry_of } else { raw::with_fresh_op_id };
         send!(self.batchers.puts, id, backoff, put.clone(), begin).map_err(|failure| {
-            if restores && self.purpose == WritePurpose::ImportExport && failure.code == ErrorCode::Denied {
-                return Failure::usage(format!(
+            if restores && self.purpose == WritePurpose::ImportExport && failure.code() == ErrorCode::Denied {
+                return BulkError::invalid(format!(
                     "the key was not changed, because siblings, conflicts and oversized documents are \
                      imported with restore requests: {failure}"
                 ));
@@ -390,14 +393,14 @@ fn build_sibling_put(
 }
 
 /// Returns the restore request that writes all siblings of `record`. Fails if the record has none.
-pub(crate) fn build_restore_request(
+pub fn build_restore_request(
     client: &Client,
     bucket: &BucketInfo,
     record: &BulkRecord,
     began: Option<ClusterTimeAtStart>,
-) -> Result<Put, Failure> {
+) -> Result<Put, BulkError> {
     let [first, others @ ..] = &record.siblings[..] else {
-        return Err(Failure::usage("a key without values cannot be restored"));
+        return Err(BulkError::invalid("a key without values cannot be restored"));
     };
     let siblings = others.iter().map(|other| RestoredSibling {
         value: other.value.clone(),
@@ -415,7 +418,7 @@ pub(crate) fn build_restore_request(
 }
 
 /// Parses the value of a counter.
-pub(crate) fn parse_counter(value: &[u8]) -> Result<i64, ErrorBody> {
+pub fn parse_counter(value: &[u8]) -> Result<i64, ErrorBody> {
     let number = str::from_utf8(value).ok().and_then(|text| text.parse().ok());
     number.ok_or_else(|| {
         ErrorBody::new(
@@ -426,10 +429,10 @@ pub(crate) fn parse_counter(value: &[u8]) -> Result<i64, ErrorBody> {
 }
 
 /// Turns the result of a conditional write into true if it was applied, and false after a conflict.
-fn was_conditional_write_applied(result: Result<(), Failure>) -> Result<bool, Failure> {
+fn was_conditional_write_applied(result: Result<(), BulkError>) -> Result<bool, BulkError> {
     match result {
         Ok(()) => Ok(true),
-        Err(failure) if failure.code == ErrorCode::Conflict => Ok(false),
+        Err(failure) if failure.code() == ErrorCode::Conflict => Ok(false),
         Err(failure) => Err(failure),
     }
 }

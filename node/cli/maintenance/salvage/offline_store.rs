@@ -13,6 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use quorate_bulk::{ProgressCounters, ProgressDisplayTask};
 use quorate_core::node::META_CONFIG_KEY;
 use quorate_dynamo::interface::client_version::fill_salvage_versions;
 use quorate_model::storage::{
@@ -32,9 +33,8 @@ use tokio::{
 };
 
 use crate::{
-    bulk::{progress::ProgressDisplayTask, progress_counters::ProgressCounters},
     failure::Failure,
-    terminal::output::print_to_stderr,
+    terminal::{bulk_environment::Terminal, output::print_to_stderr},
 };
 
 pub(super) const PAGE_ROWS: usize = 64;
@@ -124,7 +124,12 @@ impl OfflineStoreReader {
         Ok(Self {
             path: path.clone(),
             pages,
-            progress: ProgressDisplayTask::start_display(tally.clone(), "records", || None),
+            progress: ProgressDisplayTask::start_display(
+                &Terminal,
+                tally.clone(),
+                "records",
+                || None,
+            ),
             thread: spawn_blocking(move || {
                 let store = SalvageReader::open(&path)?;
                 let is_identified = match selection.check_same_cluster(&store) {

@@ -8,12 +8,13 @@ mod otlp;
 use std::env;
 
 use quorate_runtime::message::TraceParent;
+use quorate_view::text_formats::missing_feature_message;
 
 #[cfg(not(feature = "otlp"))]
 pub(crate) use self::disabled::{Tracer, parse_traceparent};
 #[cfg(feature = "otlp")]
 pub(crate) use self::otlp::{Tracer, parse_traceparent};
-use crate::config::{build_info::missing_feature_message, error::ServeError};
+use crate::config::error::ServeError;
 
 tokio::task_local! {
     static PARENT: TraceParent;

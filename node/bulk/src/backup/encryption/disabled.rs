@@ -2,10 +2,9 @@
 
 use std::{io, path::PathBuf};
 
-use quorate_server::config::build_info::missing_feature_message;
+use quorate_view::text_formats::missing_feature_message;
 
-use super::args::RecipientArgs;
-use crate::failure::Failure;
+use crate::error::BulkError;
 
 /// An always empty set of encryption keys, because this build does not support encryption.
 #[derive(Debug, Default)]
@@ -14,11 +13,15 @@ pub(crate) struct EncryptionKeys;
 #[expect(clippy::unused_self, reason = "the methods mirror those of a build with the feature")]
 impl EncryptionKeys {
     /// Fails if any key is given, so that a request for encryption never produces a plaintext backup.
-    pub(crate) fn from_args(to: &RecipientArgs, identities: &[PathBuf]) -> Result<Self, Failure> {
-        if to.recipient.is_empty() && to.recipients_file.is_empty() && identities.is_empty() {
+    pub(crate) fn read(
+        recipients: &[String],
+        recipient_files: &[PathBuf],
+        identities: &[PathBuf],
+    ) -> Result<Self, BulkError> {
+        if recipients.is_empty() && recipient_files.is_empty() && identities.is_empty() {
             return Ok(Self);
         }
-        Err(Failure::usage(format!("nothing was read or written: {}", unsupported_message())))
+        Err(BulkError::invalid(format!("nothing was read or written: {}", unsupported_message())))
     }
 
     pub(crate) fn has_encryption_keys(&self) -> bool {
@@ -37,8 +40,8 @@ impl EncryptionKeys {
         Err(io::Error::other(unsupported_message()))
     }
 
-    pub(crate) fn decrypt(&self, at: &str, _: &[u8]) -> Result<Vec<u8>, Failure> {
-        Err(Failure::usage(format!("{at} is encrypted, but {}", unsupported_message())))
+    pub(crate) fn decrypt(&self, at: &str, _: &[u8]) -> Result<Vec<u8>, BulkError> {
+        Err(BulkError::invalid(format!("{at} is encrypted, but {}", unsupported_message())))
     }
 }
 

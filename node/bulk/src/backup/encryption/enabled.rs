@@ -8,10 +8,8 @@ use std::{
 };
 
 use age::{DecryptError, Decryptor, Encryptor, Identity, IdentityFile, Recipient};
-use quorate_wire::ErrorCode;
 
-use super::args::RecipientArgs;
-use crate::failure::Failure;
+use crate::error::{BulkError, ErrorKind};
 
 const RECIPIENTS_MAX: usize = 32;
 /// Limits on a file's header, because `age` parses it in quadratic time. A post-quantum recipient is 1.6 kB.
@@ -27,28 +25,33 @@ pub(crate) struct EncryptionKeys {
 
 impl EncryptionKeys {
     /// Reads and validates all keys. Error messages never include a key, because it may be private.
-    pub(crate) fn from_args(to: &RecipientArgs, identities: &[PathBuf]) -> Result<Self, Failure> {
+    pub(crate) fn read(
+        recipients: &[String],
+        recipient_files: &[PathBuf],
+        identities: &[PathBuf],
+    ) -> Result<Self, BulkError> {
         let mut keys = Self::default();
-        for key in &to.recipient {
+        for key in recipients {
             keys.add_recipient(key)
-                .map_err(|error| Failure::usage(format!("--recipient: {error}")))?;
+                .map_err(|error| BulkError::invalid(format!("--recipient: {error}")))?;
         }
-        let bad =
-            |path: &Path, error: io::Error| Failure::usage(format!("{}: {error}", path.display()));
-        for path in &to.recipients_file {
+        let bad = |path: &Path, error: io::Error| {
+            BulkError::invalid(format!("{}: {error}", path.display()))
+        };
+        for path in recipient_files {
             keys.add_recipients_from_file(path).map_err(|error| bad(path, error))?;
         }
         for path in identities {
             keys.add_private_keys_from_file(path).map_err(|error| bad(path, error))?;
         }
         if keys.recipients.len() > RECIPIENTS_MAX {
-            return Err(Failure::usage(format!(
+            return Err(BulkError::invalid(format!(
                 "a backup can have at most {RECIPIENTS_MAX} recipients"
             )));
         }
         if keys.has_encryption_keys() {
             // Fail early with a trial encryption: `age` cannot mix post-quantum and other recipients.
-            keys.encrypt(&[]).map_err(|error| Failure::usage(error.to_string()))?;
+            keys.encrypt(&[]).map_err(|error| BulkError::invalid(error.to_string()))?;
         }
         Ok(keys)
     }
@@ -112,20 +115,20 @@ impl EncryptionKeys {
     }
 
     /// Decrypts the content of a file. `at` is its path, for error messages.
-    pub(crate) fn decrypt(&self, at: &str, bytes: &[u8]) -> Result<Vec<u8>, Failure> {
+    pub(crate) fn decrypt(&self, at: &str, bytes: &[u8]) -> Result<Vec<u8>, BulkError> {
         if !self.has_decryption_keys() {
-            return Err(Failure::usage(format!(
+            return Err(BulkError::invalid(format!(
                 "{at} is encrypted; give a private key with --identity FILE"
             )));
         }
         self.decrypt_until_corrupt_chunk(bytes).map_err(|error| {
             if matches!(error, DecryptError::NoMatchingKeys) {
-                Failure::usage(format!(
+                BulkError::invalid(format!(
                     "{at} is encrypted to other keys than those in --identity; use the private \
                      key of one of the backup's recipients"
                 ))
             } else {
-                Failure::new(ErrorCode::Internal, format!("{at} is corrupt: {error}"))
+                BulkError::new(ErrorKind::Corrupt, format!("{at} is corrupt: {error}"))
             }
         })
     }

@@ -15,7 +15,7 @@ use object_store::client::HttpError;
 use quorate_view::escape::escape_line;
 use tokio::time::{sleep, timeout};
 
-use crate::terminal::output::{QUOTED_BYTES_MAX, print_to_stderr};
+use crate::{environment::Environment, error::QUOTED_BYTES_MAX};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
@@ -71,6 +71,7 @@ pub(super) struct RetryPolicy<'a> {
     pub(super) position: &'a (dyn Fn() -> usize + Sync),
     /// Additional time for an upload to leave the network's buffers, where its progress is invisible.
     pub(super) drain_time: Duration,
+    pub(super) env: &'static dyn Environment,
 }
 
 impl RetryPolicy<'_> {
@@ -127,7 +128,7 @@ impl RetryPolicy<'_> {
                 )));
             } else if Instant::now() >= next_note {
                 next_note = Instant::now() + RETRY_NOTICE_INTERVAL;
-                print_to_stderr(&format!(
+                self.env.note(&format!(
                     "waiting for the object store, retrying for {left:.0?}: {error}"
                 ));
             }

@@ -25,7 +25,7 @@ use tokio::runtime::{self, Runtime};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{cloud_config::build_client, cloud_retry::RetryPolicy};
-use crate::terminal::output::print_to_stderr;
+use crate::environment::Environment;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_mins(5);
 /// The unit in which the progress of an upload is observed.
@@ -41,6 +41,7 @@ pub(super) struct ObjectStoreFolder {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
     timeout: Duration,
+    env: &'static dyn Environment,
     pub(super) tag: String,
     /// For each object that this process has read or written: the precondition for overwriting it,
     /// which fails if another process has written it since.
@@ -49,17 +50,27 @@ pub(super) struct ObjectStoreFolder {
 }
 
 impl ObjectStoreFolder {
-    pub(super) fn open(url: &str, timeout: Option<Duration>) -> Result<Self, String> {
+    pub(super) fn open(
+        url: &str,
+        timeout: Option<Duration>,
+        env: &'static dyn Environment,
+    ) -> Result<Self, String> {
         let (store, prefix) = build_client(url).map_err(|error| error.to_string())?;
-        Ok(Self::new(store, prefix, timeout.unwrap_or(DEFAULT_TIMEOUT)))
+        Ok(Self::new(store, prefix, timeout.unwrap_or(DEFAULT_TIMEOUT), env))
     }
 
-    fn new(store: Arc<dyn ObjectStore>, prefix: Path, timeout: Duration) -> Self {
+    fn new(
+        store: Arc<dyn ObjectStore>,
+        prefix: Path,
+        timeout: Duration,
+        env: &'static dyn Environment,
+    ) -> Self {
         let process = format!("{} {:?}", std::process::id(), SystemTime::now());
         Self {
             store,
             prefix,
             timeout,
+            env,
             tag: format!(".{:08x}", xxh3_64(process.as_bytes()) >> 32),
             preconditions: Mutex::default(),
             lacks_conditional_writes: AtomicBool::new(false),
@@ -67,11 +78,11 @@ impl ObjectStoreFolder {
     }
 
     pub(super) fn subfolder(&self, name: &str) -> Self {
-        Self::new(self.store.clone(), self.object_path(name), self.timeout)
+        Self::new(self.store.clone(), self.object_path(name), self.timeout, self.env)
     }
 
     pub(super) fn parent(&self) -> Option<Self> {
-        Some(Self::new(self.store.clone(), self.prefix.parent()?, self.timeout))
+        Some(Self::new(self.store.clone(), self.prefix.parent()?, self.timeout, self.env))
     }
 
     fn object_path(&self, name: &str) -> Path {
@@ -157,7 +168,7 @@ impl ObjectStoreFolder {
             Err(error) if error.kind() == ErrorKind::Unsupported => {
                 self.upload_object(file, bytes, &PutMode::Overwrite)?;
                 self.lacks_conditional_writes.store(true, Ordering::Relaxed);
-                print_to_stderr(
+                self.env.note(
                     "warning: without conditional writes, concurrent backups are not detected",
                 );
                 Ok(())
@@ -218,6 +229,7 @@ impl ObjectStoreFolder {
 
     fn retry_policy(&self, method: &str, path: &Path) -> RetryPolicy<'static> {
         RetryPolicy {
+            env: self.env,
             request: format!("{method} {path}"),
             timeout: self.timeout,
             position: &|| 0,

@@ -6,14 +6,12 @@ use quorate_ring::Ring;
 use quorate_runtime::cluster::buckets::{DEFAULT_BUCKET, DEFAULT_REPLICAS};
 use quorate_wire::{BucketInfo, BucketOptions, Mode, VersionBound};
 
-use crate::failure::Failure;
+use crate::error::BulkError;
 
 /// The assumed maximum of configuration epochs after a backup. Each may raise strong versions by 2^32.
 const EPOCHS_SINCE_BACKUP_MAX: u64 = 256;
 /// The highest version floor that nodes accept.
 const VERSION_FLOOR_MAX: u64 = 1 << 52;
-/// The limit for `--version-floor`. Later restores add the elapsed microseconds, so it leaves 15 years.
-const REQUESTED_VERSION_FLOOR_MAX: u64 = 4_000_000_000_000_000;
 
 /// The replication settings of a bucket that the restore creates.
 pub(super) struct ReplicationSettings {
@@ -92,9 +90,9 @@ pub(super) async fn create_bucket(
     client: &Client,
     name: &str,
     options: BucketOptions,
-) -> Result<BucketInfo, Failure> {
+) -> Result<BucketInfo, BulkError> {
     client.admin().create_bucket(name, options.into()).await.map_err(|error| {
-        let mut failure = Failure::from(error);
+        let mut failure = BulkError::from(error);
         failure.message = format!("bucket {name} cannot be created: {}", failure.message);
         failure
     })
@@ -121,20 +119,15 @@ pub(super) fn version_floor_after_restore(
     known.saturating_add(EPOCHS_SINCE_BACKUP_MAX << 32)
 }
 
-pub(super) fn parse_version_floor(text: &str) -> Result<u64, &'static str> {
-    let floor = text.parse().ok().filter(|floor| *floor <= REQUESTED_VERSION_FLOOR_MAX);
-    floor.ok_or("expected the highest fencing token ever seen; omit this option if it is unknown")
-}
-
 /// Returns the higher of the two floors. If the estimate is too high for a node, the operator must decide.
 pub(super) fn choose_version_floor(
     bucket: &str,
     estimate: u64,
     requested: Option<u64>,
-) -> Result<u64, Failure> {
+) -> Result<u64, BulkError> {
     let usable = (estimate <= VERSION_FLOOR_MAX).then_some(estimate);
     usable.max(requested).ok_or_else(|| {
-        Failure::usage(format!(
+        BulkError::invalid(format!(
             "bucket {bucket} was not restored, because its fencing tokens may have reached {estimate}, \
              which is above the highest possible floor. Repeat the command with --version-floor N, where N \
              is the highest token ever seen, or 0 if applications use none"
@@ -147,10 +140,10 @@ pub(super) async fn raise_version_floor(
     client: &Client,
     name: &str,
     version_floor: Option<u64>,
-) -> Result<BucketInfo, Failure> {
+) -> Result<BucketInfo, BulkError> {
     let changes = BucketOptions { version_floor, ..BucketOptions::default() };
     client.admin().set_bucket(name, changes.into()).await.map_err(|error| {
-        let mut failure = Failure::from(error);
+        let mut failure = BulkError::from(error);
         failure.message = format!(
             "bucket {name} was not restored, because its version numbers could not be \
                  advanced past those in the backup: {failure}"

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use quorate_wire::{BATCH_WRITES_MAX, ErrorCode};
+use quorate_wire::BATCH_WRITES_MAX;
 use tokio::task::{JoinError, JoinSet, yield_now};
 
 use super::counts::RestoreCounts;
 use crate::{
     backup::totals::BackupTotals,
     batcher::CONCURRENT_KEYS_MAX,
-    failure::Failure,
+    error::BulkError,
     progress_counters::ProgressCounters,
     record::{BulkRecord, RecordWriteOutcome, RecordWriter, existing_values::DifferentValue},
     restore_marker::UnfinishedRestoreMarker,
@@ -30,7 +30,7 @@ pub(super) struct PendingRestoreWrites<'a> {
     scanned: usize,
     /// The task that sends the write batches of the previous chunk of records.
     batch_task: JoinSet<Vec<(BulkRecord, BatchedItemOutcome)>>,
-    single_writes: JoinSet<(BulkRecord, Result<RecordWriteOutcome, Failure>)>,
+    single_writes: JoinSet<(BulkRecord, Result<RecordWriteOutcome, BulkError>)>,
     single_bytes: u64,
 }
 
@@ -59,7 +59,7 @@ impl<'a> PendingRestoreWrites<'a> {
         record: BulkRecord,
         counts: &mut RestoreCounts,
         totals: &mut BackupTotals,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BulkError> {
         self.chunk_bytes += record.memory_bytes();
         self.chunk.push(record);
         if self.chunk_bytes >= INPUT_CHUNK_BYTES {
@@ -79,7 +79,7 @@ impl<'a> PendingRestoreWrites<'a> {
         &mut self,
         counts: &mut RestoreCounts,
         totals: &mut BackupTotals,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BulkError> {
         self.scanned += 1;
         if self.scanned.is_multiple_of(BATCH_WRITES_MAX) {
             // Yield, because reading the backup blocks the thread that also runs the requests.
@@ -96,7 +96,7 @@ impl<'a> PendingRestoreWrites<'a> {
         mut self,
         counts: &mut RestoreCounts,
         totals: &mut BackupTotals,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BulkError> {
         self.await_chunk_writes(counts, totals).await?;
         self.start_chunk_writes();
         self.await_chunk_writes(counts, totals).await?;
@@ -138,7 +138,7 @@ impl<'a> PendingRestoreWrites<'a> {
         &mut self,
         counts: &mut RestoreCounts,
         totals: &mut BackupTotals,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BulkError> {
         let ended = self.batch_task.join_next().await;
         self.handle_batch_results(ended, counts, totals).await
     }
@@ -149,12 +149,11 @@ impl<'a> PendingRestoreWrites<'a> {
         ended: Option<Result<Vec<(BulkRecord, BatchedItemOutcome)>, JoinError>>,
         counts: &mut RestoreCounts,
         totals: &mut BackupTotals,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BulkError> {
         let Some(ended) = ended else {
             return Ok(());
         };
-        let mut results =
-            ended.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
+        let mut results = ended?;
         // Retries go before first attempts.
         results.sort_by_key(|(_, result)| *result == BatchedItemOutcome::Pending(None));
         for (record, result) in results {

@@ -10,7 +10,7 @@ use quorate_wire::{ErrorCode, GetReply, Version};
 
 use super::{RecordWriteOutcome, RecordWriter, parse_counter, was_conditional_write_applied};
 use crate::{
-    failure::Failure,
+    error::BulkError,
     record::{existing_values::DifferentValue, json_line::BulkRecord},
     retry::Backoff,
 };
@@ -49,7 +49,7 @@ impl RecordWriter {
         expiry: CounterExpiry,
         mut different: DifferentValue,
         backoff: &mut Backoff<'_>,
-    ) -> Result<RecordWriteOutcome, Failure> {
+    ) -> Result<RecordWriteOutcome, BulkError> {
         let sum = parse_counter(value)?;
         let bucket = self.client.bucket(&self.bucket.name);
         let add = bucket.increment(&record.key.key, sum).sort(&record.key.sort).sloppy(false);
@@ -107,7 +107,7 @@ impl RecordWriter {
         record: &BulkRecord,
         got: GetReply,
         backoff: &mut Backoff<'_>,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, BulkError> {
         if got.siblings.is_empty() {
             return Ok(true);
         }
@@ -121,7 +121,7 @@ impl RecordWriter {
         let Err(failure) = self.batchers.deletes.send(delete).await else {
             return Ok(true);
         };
-        if matches!(failure.code, ErrorCode::Conflict | ErrorCode::Stale) {
+        if matches!(failure.code(), ErrorCode::Conflict | ErrorCode::Stale) {
             backoff.wait_before_retry(failure).await?;
         } else {
             backoff.on_error(failure).await?;
