@@ -360,17 +360,13 @@ async fn add_common_headers<F: Future<Output = Response>>(
     let is_value = request.uri().path().starts_with("/kv/");
     let policy = if is_value { STORED_VALUE_CSP } else { DASHBOARD_CSP };
     let is_feed_stream = change_feed::wants_event_stream(&request);
-    let origin = cors::Origin::from_request(&request, &web.settings.origins);
     let authorization = request.headers().get(header::AUTHORIZATION).cloned();
     let method = request.method().clone();
     // Only bucket paths are safe to audit: other paths contain keys, and a query may contain a token.
     let path = request.uri().path();
     let path = path.starts_with("/v1/buckets/").then(|| path.to_owned());
     let handle = request.extensions().get::<Arc<ConnectionHandle>>().cloned();
-    let mut response = match origin.preflight_response(&request) {
-        Some(response) => response,
-        None => next(request).await,
-    };
+    let mut response = next(request).await;
     // Any other method may have had effects, so its handler must reserve memory before it begins.
     if method.is_safe() && handle.is_some_and(|handle| web.lacks_memory_for(&response, &handle)) {
         response = HttpError::from(web.reject_over_limit(Limit::AnswerBytes)).into_response();
@@ -393,7 +389,6 @@ async fn add_common_headers<F: Future<Output = Response>>(
         headers::set(response.headers_mut(), headers::CLUSTER_TIME, time_ms.to_string());
     }
     headers::set(response.headers_mut(), headers::SITE, &web.host.site);
-    origin.add_cors_headers(response.headers_mut());
     if web.host.is_draining() {
         // Closing the connection makes the client reconnect, so that a load balancer can send it to
         // another node.

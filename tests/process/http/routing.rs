@@ -81,14 +81,15 @@ fn node_lists_peers_and_enforces_site_header_and_cors_origins() {
     let mut head = lines.take_while(|line| !line.is_empty());
     assert!(head.any(|line| line == "x-accel-buffering: no"));
 
-    for (origin, status, allowed) in
-        [(SHOP_ORIGIN, 204, Some(SHOP_ORIGIN)), ("https://shop.example.evil", 403, None)]
+    for (origin, allowed) in [(SHOP_ORIGIN, Some(SHOP_ORIGIN)), ("https://shop.example.evil", None)]
     {
         let headers = [("Origin", origin), ("Access-Control-Request-Method", "PUT")];
         let response = web.without_token().request("OPTIONS", "/v1/buckets/b", &headers, b"");
-        assert_eq!(response.status, status);
+        assert_eq!(response.status, 200);
         assert_eq!(response.header("access-control-allow-origin"), allowed);
     }
+    // HAProxy's default health check must not get the 200 of a preflight.
+    assert_eq!(web.without_token().request("OPTIONS", "/health/ready", &[], b"").status, 405);
 
     // Idle connections get 408 at shutdown, the only status that makes a browser retry a racing request.
     let idle = BufReader::new(web.connect());

@@ -7,24 +7,23 @@
 //! and then those that the node still has. That event has no type of its own, so that no `EventSource`
 //! overlooks it.
 
-use std::{convert::Infallible, fmt::Write as _, mem::take, sync::Arc, time::Duration};
+use std::{convert::Infallible, mem::take, sync::Arc, time::Duration};
 
 use axum::{
     Extension, Json,
-    body::Body,
     extract::State,
-    http::{HeaderMap, header},
-    response::{IntoResponse, Response},
+    http::HeaderMap,
+    response::{
+        IntoResponse, Response, Sse,
+        sse::{Event, KeepAlive},
+    },
 };
 use futures_util::{StreamExt as _, stream};
 use quorate_runtime::{cluster::authorization::AccessRight, message::Principal};
 use quorate_view::text_formats::rfc3339;
 use quorate_wire::Limit;
 use serde_json::{Value, json};
-use tokio::{
-    sync::watch,
-    time::{sleep, timeout},
-};
+use tokio::{sync::watch, time::sleep};
 
 use super::{
     error::HttpError,
@@ -32,7 +31,6 @@ use super::{
 };
 use crate::{access::ConnectionHandle, host::Host, memory::pool::Permit};
 
-const KEEP_ALIVE_COMMENT: &str = ": still here\n\n";
 /// The interval between keep-alive comments in the event stream.
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(5);
 /// How long the stream pauses before it fetches new events, so that rapid repeats arrive as one entry.
@@ -95,13 +93,12 @@ pub(super) async fn stream_events(
         changes: None,
         _permit: permit,
     };
-    let body = stream::unfold(events, |mut events| async {
-        Some((Ok::<_, Infallible>(events.next_part().await), events))
-    });
-    let body =
-        body.take_until(ended.cancelled_owned()).take_until(web.stop.clone().cancelled_owned());
-    let kind = [(header::CONTENT_TYPE, "text/event-stream")];
-    Ok((kind, Body::from_stream(body)).into_response())
+    let parts =
+        stream::unfold(events, |mut events| async { Some((events.next_part().await, events)) });
+    let parts =
+        parts.take_until(ended.cancelled_owned()).take_until(web.stop.clone().cancelled_owned());
+    let events = Sse::new(parts.flat_map(stream::iter).map(Ok::<_, Infallible>));
+    Ok(events.keep_alive(KeepAlive::new().interval(KEEP_ALIVE_EVERY)).into_response())
 }
 
 /// The node's events for one HTTP client. They are fetched only when the connection asks for more.
@@ -119,35 +116,32 @@ struct EventStream {
 }
 
 impl EventStream {
-    async fn next_part(&mut self) -> String {
-        let mut text = String::new();
+    async fn next_part(&mut self) -> Vec<Event> {
+        let mut events = Vec::new();
         if let Some(changes) = &mut self.changes {
             sleep(COALESCE_DELAY).await;
-            if timeout(KEEP_ALIVE_EVERY, changes.changed()).await.is_err() {
-                return KEEP_ALIVE_COMMENT.to_owned();
-            }
+            let _ = changes.changed().await;
         } else {
             self.changes = Some(self.host.process.recent_events.subscribe());
-            text.push_str("retry: 1000\n\n");
+            events.push(Event::default().retry(Duration::from_secs(1)));
         }
         let later = self.host.process.recent_events.events_after(self.after.unwrap_or(0));
-        // Writing to a string cannot fail.
         if take(&mut self.has_foreign_id) || (self.after.is_some() && !later.is_complete) {
             let resync = json!({
                 "kind": "resync", "reason": "earlier events may be missing", "times": 1,
                 "at": rfc3339(self.host.clock.now().wall_ms), "seen_by": self.host.node_name(),
             });
-            let _ = write!(text, "data: {resync}\n\n");
+            events.push(Event::default().data(resync.to_string()));
         }
-        let prefix = &self.id_prefix;
+        let with_id = |number| Event::default().id(format!("{}{number}", self.id_prefix));
         for entry in later.entries {
             if may_see_event(&self.host, &self.principal, &entry.json) {
-                let _ = write!(text, "id: {prefix}{}\ndata: {}\n\n", entry.number, entry.json);
+                events.push(with_id(entry.number).data(entry.json.to_string()));
             }
         }
         // Even a reader that has got no event needs an id, to learn of a gap when it reconnects.
-        let _ = write!(text, "id: {prefix}{}\n\n", later.newest_number);
+        events.push(with_id(later.newest_number));
         self.after = Some(later.newest_number);
-        text
+        events
     }
 }

@@ -15,7 +15,7 @@ use axum::Router;
 use hyper::{
     Request, Uri,
     body::Incoming,
-    header::{HeaderMap, HeaderValue},
+    header::{HeaderMap, HeaderValue, ORIGIN},
     server::conn::http1,
     service::{Service as _, service_fn},
 };
@@ -33,8 +33,10 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::{either::Either, sync::CancellationToken};
+use tower_http::cors::Cors;
 
 use super::{
+    cors::allow_origins,
     graceful_close::{LATE_REQUEST_GRACE, close},
     response_body::ChargedBody,
     shared_state::HttpFrontend,
@@ -70,6 +72,7 @@ const ACCEPT_BACKLOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 struct HttpServer {
     web: Arc<HttpFrontend>,
     router: TowerToHyperService<Router>,
+    cors_router: TowerToHyperService<Cors<Router>>,
     tls: watch::Receiver<FrontendTls>,
     start_permits: FairSemaphore,
 }
@@ -82,9 +85,11 @@ pub(super) async fn serve(
     tls: watch::Receiver<FrontendTls>,
     stop: CancellationToken,
 ) {
-    let new_server = |(web, router)| {
+    let new_server = |(web, router): (Arc<HttpFrontend>, Router)| {
+        let cors_router = allow_origins(router.clone(), web.settings.origins.clone());
         Arc::new(HttpServer {
             web,
+            cors_router: TowerToHyperService::new(cors_router),
             router: TowerToHyperService::new(router),
             tls: tls.clone(),
             start_permits: FairSemaphore::new(REQUEST_STARTS_PER_YIELD_MAX),
@@ -234,7 +239,11 @@ impl HttpServer {
             request.extensions_mut().insert(transport);
             Box::pin(async move {
                 self.throttle_request(handle, request.headers()).await;
-                let response = self.router.call(request).await?;
+                let response = if request.headers().contains_key(ORIGIN) {
+                    self.cors_router.call(request).await?
+                } else {
+                    self.router.call(request).await?
+                };
                 let web = self.web.clone();
                 Ok::<_, Infallible>(response.map(|body| ChargedBody { body, web, busy }))
             })
