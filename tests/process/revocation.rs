@@ -105,12 +105,12 @@ fn revoked_or_expired_token_ends_open_requests_and_streams() {
     wait_for_audit(&dev, &["dev-admin", "127.0.0.1:", &id, "outcome=\"ok\""]);
     wait_for_audit(&dev, &["refused", "shop", &id, "127.0.0.1:"]);
 
-    // `revoked_tokens` takes effect even if the file also has a bad id, an unknown setting and bad syntax.
+    // `revoked_tokens` takes effect even if the file also has a bad id.
     let [second, id] = token(&dev, "--name shop");
     assert_streams_end(&dev, &second, || {
         let file = dev.path("node1/node.toml");
         let text = fs::read_to_string(&file).unwrap();
-        fs::write(&file, format!("odd = \nrevoked_tokens = [\"x\", \"{id}\"]\n{text}")).unwrap();
+        fs::write(&file, format!("revoked_tokens = [\"x\", \"{id}\"]\n{text}")).unwrap();
         signal(dev.pid(1).unwrap(), "HUP");
         wait_until("the node logs the failed reload", || dev.log(1).contains("the reload failed"));
         fs::write(file, text).unwrap();

@@ -1,14 +1,13 @@
 //! Reloads certificates and revoked tokens at SIGHUP.
 //!
-//! Existing connections keep their certificates; new ones, in both directions, use the new certificates. If a
-//! file is unusable, the error is logged and the old settings stay, because the file may be in the middle of
-//! being replaced. New ids in `revoked_tokens` take effect even then.
+//! New connections, in both directions, use the new certificates. Existing ones last while their CA is
+//! trusted. If a file is unusable, the error is logged and the old settings stay, because the file may be in
+//! the middle of being replaced. New ids in `revoked_tokens` take effect as soon as `node.toml` can be parsed.
 
-use std::{collections::BTreeSet, fs, path::PathBuf, sync::Arc};
+use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 
 use quorate_wire::CredentialId;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use toml::de::DeTable;
 
 use super::run_shard::{RunningShard, ShardRunner};
 use crate::{
@@ -53,6 +52,10 @@ impl Reloader {
             let reloaded = tokio::task::spawn_blocking(move || this.reload()).await;
             match reloaded.expect("a panic ends the process") {
                 Ok(()) => tracing::info!("certificates and revoked tokens were reloaded"),
+                Err(error @ ReloadError::ConfigFile(_)) => tracing::error!(
+                    %error,
+                    "the reload failed, and nothing was revoked: correct the file, and send SIGHUP again"
+                ),
                 Err(error) => tracing::error!(
                     %error,
                     "the reload failed: the previous settings remain in effect, but any valid \
@@ -63,14 +66,13 @@ impl Reloader {
     }
 
     fn reload(&self) -> Result<(), ReloadError> {
-        // Apply new revocations even if the file is invalid. Only a valid file can lift a revocation.
-        let text = fs::read(&self.file).unwrap_or_default();
-        let mut revoked = parse_revoked_tokens_leniently(&String::from_utf8_lossy(&text));
+        let mut config = read_config(&self.file)?;
+        // Apply new revocations even if a value is invalid. Only a valid file can lift a revocation.
+        let mut revoked = parse_credential_ids(&config.revoked_tokens);
         let process = &self.shards.process;
         revoked.extend(process.revoked_tokens.load().iter());
         process.set_revoked_tokens(revoked);
 
-        let mut config = read_config(&self.file)?;
         // A reload ignores a changed name.
         config.name.clone_from(&process.name);
         config.validate().map_err(ServeError::from)?;
@@ -87,7 +89,7 @@ impl Reloader {
             return Ok(());
         };
         let server = server_config(&credentials, any.host.buffers.budget)?;
-        process.credentials.store(Arc::new(credentials));
+        process.set_credentials(credentials);
         process.keys.store(Arc::new(keys));
         for RunningShard { host, endpoint, .. } in &*running {
             host.renew_credentials()?;
@@ -100,21 +102,6 @@ impl Reloader {
 }
 
 /// Parses credential ids, skipping malformed ones.
-pub(super) fn parse_credential_ids(
-    texts: impl IntoIterator<Item = impl AsRef<str>>,
-) -> BTreeSet<CredentialId> {
-    texts.into_iter().filter_map(|text| text.as_ref().parse().ok()).collect()
-}
-
-/// Extracts `revoked_tokens` from a configuration file, tolerating any errors in the file.
-fn parse_revoked_tokens_leniently(text: &str) -> BTreeSet<CredentialId> {
-    // Parsing begins at the setting, so that an open bracket above it cannot swallow it.
-    let lines = text.split_inclusive('\n');
-    let rest: String =
-        lines.skip_while(|line| !line.trim_start().starts_with("revoked_tokens")).collect();
-    let (table, _errors) = DeTable::parse_recoverable(&rest);
-    let list = table.get_ref().get("revoked_tokens").and_then(|list| list.get_ref().as_array());
-    parse_credential_ids(
-        list.into_iter().flat_map(|list| list.iter()).filter_map(|id| id.get_ref().as_str()),
-    )
+pub(super) fn parse_credential_ids(texts: &[String]) -> BTreeSet<CredentialId> {
+    texts.iter().filter_map(|text| text.parse().ok()).collect()
 }
