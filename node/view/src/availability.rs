@@ -113,7 +113,7 @@ pub(super) fn blocked_shards<'a>(
     let (mut missed, mut reached): (Vec<_>, Vec<_>) =
         node.used_shards().partition(|shard| is_down_or_unresponsive(&shard.status));
     if missed.is_empty() {
-        // The observer may be a sibling, whose packets pass no firewall.
+        // The observer may be a shard of the same node, whose packets pass no firewall.
         (missed, reached) = node
             .used_shards()
             .partition(|shard| not_connected.contains(shard.status.name.as_str()));

@@ -183,10 +183,10 @@ fn whole_nodes_that_are_down_are_reported_as_without_shards() {
 #[test]
 fn blocked_port_is_named_and_its_node_is_not_declared_dead() {
     let from_outside = assess_shards(3, 3, |status| stop(status, &["n2/1"]));
-    let from_sibling = assess_shards(3, 3, |status| {
+    let from_same_node = assess_shards(3, 3, |status| {
         row(status, "n1").unreachable = vec![("n2/1".to_owned(), "timed out".to_owned())];
     });
-    for shown in [text(&from_outside), text(&from_sibling)] {
+    for shown in [text(&from_outside), text(&from_same_node)] {
         assert!(shown.contains("shard 1 of n2 cannot be reached"), "{shown}");
         assert!(shown.contains("UDP traffic to and from 10.0.0.2:7401 in"), "{shown}");
         assert!(!shown.contains("--dead"), "{shown}");
