@@ -1,4 +1,4 @@
-//! Revoking a token, or letting it expire, ends its open requests on every port and is audited.
+//! Revoking a credential or its CA, or letting it expire, ends its requests on every port and is audited.
 
 use std::{
     fs,
@@ -6,6 +6,7 @@ use std::{
     net::TcpStream,
 };
 
+use quorate_client::{Client, Profile};
 use quorate_harness::{
     DevCluster, WAIT_MAX,
     http::{HttpClient, read_response},
@@ -143,6 +144,30 @@ fn revocation_and_grant_succeed_only_once_every_node_has_confirmed() {
     for change in &changes {
         dev.retry(change);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connection_ends_when_its_ca_is_retired() {
+    let dev = DevCluster::with_nodes(1);
+    dev.ok(&words(
+        "tls client --ca quorate-dev/ca --role read --name thief --out quorate-dev/thief",
+    ));
+    let profile = fs::read_to_string(dev.path("client.toml")).unwrap();
+    fs::write(dev.path("thief.toml"), profile.replace("client/", "thief/")).unwrap();
+    let profile = Profile::load(dev.path("thief.toml")).unwrap();
+    let bucket = Client::connect(&profile).await.unwrap().bucket("default");
+    for (earlier, step) in ["trust", "sign", "retire"].into_iter().enumerate() {
+        bucket.get("k").await.unwrap();
+        let dirs = "quorate-dev/ca quorate-dev/node1/tls quorate-dev/client";
+        dev.ok(&words(&format!("tls rotate {step} --ca {dirs}")));
+        signal(dev.pid(1).unwrap(), "HUP");
+        wait_until("the node has reloaded", || {
+            dev.log(1).matches("were reloaded").count() > earlier
+        });
+    }
+    wait_for_audit(&dev, &["thief", "no longer trusted"]);
+    assert!(bucket.get("k").await.is_err());
+    dev.ok(&words("put default k v"));
 }
 
 #[test]

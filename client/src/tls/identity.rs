@@ -126,7 +126,7 @@ impl Identity {
     }
 
     /// The name of the CA that has signed the certificate.
-    pub(super) fn issuer(certificate: &CertificateDer<'_>) -> Result<String, IdentityError> {
+    pub fn issuer(certificate: &CertificateDer<'_>) -> Result<String, IdentityError> {
         let (_, parsed) =
             X509Certificate::from_der(certificate).map_err(|_| IdentityError::Unreadable)?;
         Ok(parsed.issuer().to_string())

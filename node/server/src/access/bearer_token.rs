@@ -283,6 +283,7 @@ impl TokenVerifier {
                 credential: CredentialId::Token(u64::from_le_bytes(*id)),
             },
             auth_method: AuthMethod::Token { signer: key.tag_key },
+            issuers: Vec::new(),
             expires: Some(u64::from_le_bytes(*expires)).filter(|end| *end != NO_EXPIRY),
         })
     }

@@ -16,6 +16,8 @@ pub struct User {
     pub(crate) auth_method: AuthMethod,
     /// When the credential expires, in Unix seconds.
     pub(crate) expires: Option<u64>,
+    /// The issuer of each certificate that the user has presented. One of them is the CA that vouches for it.
+    pub(crate) issuers: Vec<String>,
 }
 
 /// The kind of credential that a user presented.
@@ -39,14 +41,16 @@ pub(crate) enum BadCredential {
     Expired(String),
     #[error("the {0} has been revoked")]
     Revoked(String),
+    #[error("the {0} was issued by a CA that is no longer trusted")]
+    RetiredCa(String),
 }
 
 impl User {
     /// Reads the user from the peer certificate of a QUIC connection, which the handshake has verified.
     pub(crate) fn from_connection(connection: &Connection) -> Result<Self, TlsError> {
         let chain = connection.peer_identity().ok_or(TlsError::Nobody)?;
-        let chain = chain.downcast_ref::<Vec<CertificateDer<'static>>>();
-        let certificate = chain.and_then(|chain| chain.first()).ok_or(TlsError::Nobody)?;
+        let chain = chain.downcast_ref::<Vec<CertificateDer<'static>>>().ok_or(TlsError::Nobody)?;
+        let certificate = chain.first().ok_or(TlsError::Nobody)?;
         let identity = Identity::of(certificate)?;
         let (role, auth_method) = match identity.role {
             CertificateRole::Read => (Role::Read, AuthMethod::ClientCertificate),
@@ -64,6 +68,7 @@ impl User {
             },
             auth_method,
             expires: Some(Identity::expiry(certificate)?),
+            issuers: chain.iter().map(Identity::issuer).collect::<Result<_, _>>()?,
         })
     }
 
@@ -104,7 +109,8 @@ mod tests {
             scoped: false,
             credential: CredentialId::Certificate(1),
         };
-        let user = User { principal, auth_method: AuthMethod::NodeCertificate, expires: None };
+        let auth_method = AuthMethod::NodeCertificate;
+        let user = User { principal, auth_method, expires: None, issuers: Vec::new() };
         assert_eq!(user.member_name("db1/3"), "db1/3");
         for other in ["db1", "db2", "db2/3", "db10/3", "db1/0", "db1/03", "db1/16", "db1/3/1", ""] {
             assert_eq!(user.member_name(other), "db1");

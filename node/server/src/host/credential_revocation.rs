@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use quorate_client::tls::Credentials;
 use quorate_wire::{CredentialId, CredentialUse};
 
 use super::{Host, process::Process};
@@ -27,6 +28,15 @@ const REPORTED_CREDENTIALS_MAX: usize = 1_024;
 impl Process {
     pub(super) fn token_verifier(&self) -> TokenVerifier {
         TokenVerifier::new(self.keys.load().token_keys.clone())
+    }
+
+    /// Replaces the certificates. The next sweep closes the connections that rely on a CA which they omit.
+    pub(crate) fn set_credentials(&self, new: Credentials) {
+        let mut retired = BTreeSet::clone(&self.retired_cas.load());
+        retired.extend(self.credentials.load().trusted_issuers().iter().cloned());
+        retired.retain(|name| !new.trusted_issuers().contains(name));
+        self.credentials.store(Arc::new(new));
+        self.retired_cas.store(Arc::new(retired));
     }
 
     /// Replaces this node's local revocation list, which applies in addition to the cluster's.
@@ -62,6 +72,10 @@ impl Host {
     pub(crate) fn check_expiry_and_revocation(&self, user: &User) -> Result<(), BadCredential> {
         if user.expires.is_some_and(|end| end <= self.clock.now().wall_ms / 1_000) {
             return Err(BadCredential::Expired(user.to_string()));
+        }
+        // A chain may be padded with other certificates, so it is not enough that it names a trusted CA.
+        if user.issuers.iter().any(|name| self.process.retired_cas.load().contains(name)) {
+            return Err(BadCredential::RetiredCa(user.to_string()));
         }
         let access = self.access_table();
         let id = &user.principal.credential;

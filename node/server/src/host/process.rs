@@ -48,6 +48,8 @@ pub struct Process {
     hosts: Box<[ArcSwapOption<Host>]>,
     /// The certificates that new connections use.
     pub(crate) credentials: ArcSwap<Credentials>,
+    /// The names of the CAs that this process has trusted, and no longer does.
+    pub(super) retired_cas: ArcSwap<BTreeSet<String>>,
     pub(crate) keys: ArcSwap<KeyFile>,
     /// The setting `revoked_tokens`.
     pub(crate) revoked_tokens: ArcSwap<BTreeSet<CredentialId>>,
@@ -74,6 +76,7 @@ impl Process {
             clock,
             hosts: config.shard_count().iter().map(|_| ArcSwapOption::empty()).collect(),
             credentials: ArcSwap::from_pointee(read_credentials(config)?),
+            retired_cas: ArcSwap::default(),
             keys: ArcSwap::from_pointee(read_key_file(&config.tls.cluster_key)?),
             revoked_tokens: ArcSwap::default(),
             recent_events: RecentEvents::new(u64::from_le_bytes(random()?)),
