@@ -5,12 +5,12 @@ use std::{
     fs::{self, File},
     io::{self, ErrorKind, Write as _},
     os::unix::fs::FileTypeExt as _,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
-use quorate_bulk::record::BulkRecord;
+use quorate_bulk::{files::replace_file, record::BulkRecord};
 use quorate_client::{Client, Cursor, Retry, raw};
 use quorate_wire::{ErrorCode, FeedPart, FeedReply, Name};
 use serde_json::value::RawValue;
@@ -201,7 +201,7 @@ impl FeedArgs {
         }
         let cursor = Cursor::from_bytes(page.cursor).to_text();
         let saved = self.cursor_file.as_ref().map(|path| {
-            save_cursor(path, &cursor)
+            replace_file(path, format!("{cursor}\n").as_bytes(), 0o600)
                 .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
         });
         saved.unwrap_or(Ok(()))
@@ -227,13 +227,4 @@ fn stall_reason(page: &FeedReply) -> String {
         [] => reason.to_owned(),
         nodes => format!("{reason} (no response from {})", nodes.join(", ")),
     }
-}
-
-/// Replaces the file atomically, so that a crash leaves either the old or the new cursor.
-fn save_cursor(path: &Path, cursor: &str) -> io::Result<()> {
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    let mut file = tempfile::NamedTempFile::new_in(folder.unwrap_or_else(|| Path::new(".")))?;
-    writeln!(file, "{cursor}")?;
-    file.as_file().sync_data()?;
-    file.persist(path).map(drop).map_err(|error| error.error)
 }

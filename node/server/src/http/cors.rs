@@ -13,7 +13,7 @@ const PREFLIGHT_MAX_AGE: Duration = Duration::from_hours(2);
 /// Wraps the routes for requests with an `Origin`. Preflights are exempt from authentication and limits,
 /// because browsers do not let a page see why its preflight failed.
 ///
-/// Other requests must not pass through it: it answers every `OPTIONS` with 200, even a failing health check.
+/// Other requests must not pass through it: every `OPTIONS` gets 200, even a failing health check.
 pub(super) fn allow_origins(router: Router, allowed: Vec<String>) -> Cors<Router> {
     let origins = AllowOrigin::predicate(move |origin, _| {
         allowed.iter().any(|entry| entry == "*" || entry == origin)
