@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::{assert_no_problems, links::find_markdown, root, sources};
+use super::{assert_no_problems, documents::find_markdown, root, sources};
 
 /// Each word or phrase, and what to write instead. Plurals count too.
 const RETIRED: &[(&str, &str)] = &[

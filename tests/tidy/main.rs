@@ -9,9 +9,8 @@
 )]
 
 mod banned_terms;
-mod document_lengths;
+mod documents;
 mod imports;
-mod links;
 mod rust_guide;
 
 use std::{
