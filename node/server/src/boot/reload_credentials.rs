@@ -2,7 +2,7 @@
 //!
 //! New connections, in both directions, use the new certificates. Existing ones last while their CA is
 //! trusted. If a file is unusable, the error is logged and the old settings stay, because the file may be in
-//! the middle of being replaced. New ids in `revoked_tokens` take effect as soon as `node.toml` can be parsed.
+//! the middle of being replaced. New ids in `revoked_tokens` take effect whenever `node.toml` can be parsed.
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 
