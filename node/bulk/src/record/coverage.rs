@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::{Client, Get, Keys, raw};
 use quorate_model::format_gate::SWEEPS;
-use quorate_wire::{BucketInfo, Cause, Coverage, ErrorCode, Mode, NodeStatus};
+use quorate_wire::{BucketInfo, Cause, Coverage, ErrorCode, HintsReport, Mode, NodeStatus};
 
 use crate::{error::BulkError, retry::Backoff};
 
@@ -43,10 +43,11 @@ impl ScanCoverage {
         timeout: Duration,
     ) -> Result<Self, BulkError> {
         let began = Instant::now();
+        let admin = client.admin();
         let (is_finalized, elsewhere) = loop {
-            let status = client.admin().status().await?;
+            let (status, hints) = tokio::try_join!(admin.status(), admin.hints())?;
             let is_finalized = SWEEPS.is_enabled_at_version(status.cluster_version);
-            let elsewhere = where_quorums_miss_writes(&status.nodes, bucket);
+            let elsewhere = where_quorums_miss_writes(&status.nodes, &hints, bucket);
             let may_pass = elsewhere.is_some() && bucket.site_count() == 1;
             if is_finalized || !may_pass || timeout <= began.elapsed() {
                 break (is_finalized, elsewhere);
@@ -127,36 +128,48 @@ impl ScanCoverage {
 }
 
 /// Says where acknowledged writes may be that a quorum of this site's replicas lacks.
-fn where_quorums_miss_writes(nodes: &[NodeStatus], bucket: &BucketInfo) -> Option<&'static str> {
+fn where_quorums_miss_writes(
+    nodes: &[NodeStatus],
+    hints: &HintsReport,
+    bucket: &BucketInfo,
+) -> Option<&'static str> {
     let has_fallbacks = usize::from(bucket.n) < nodes.len();
-    let may_have_hints =
-        |node: &NodeStatus| node.hints_held != 0 || (has_fallbacks && !node.has_answered());
+    // Each silent node has one reason. Any other reason is a node that has just started, and is still reading
+    // its hints. The status would show it with none.
+    let may_have_hints = hints.kept.iter().any(|row| row.count != 0)
+        || hints.reasons.len() > hints.silent.len()
+        || has_fallbacks && nodes.iter().any(|node| hints.silent.contains(&node.name));
     if bucket.mode == Mode::Strong {
         None
     } else if bucket.site_count() > 1 {
         Some("in other sites")
     } else {
-        nodes.iter().any(may_have_hints).then_some("in hints")
+        may_have_hints.then_some("in hints")
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use quorate_wire::HintStatus;
+
     use super::*;
 
     #[test]
     fn quorums_miss_writes_if_a_node_has_or_may_have_hints() {
-        let up = NodeStatus { version: Some(String::new()), ..NodeStatus::default() };
-        let holder = NodeStatus { hints_held: 1, ..up.clone() };
-        let down = NodeStatus::default();
-        let misses = |mode, others, last: &NodeStatus| {
-            let nodes = [vec![up.clone(); others], vec![last.clone()]].concat();
+        let none = HintsReport::default();
+        let kept = vec![HintStatus { count: 1, ..HintStatus::default() }];
+        let holder = HintsReport { kept, ..none.clone() };
+        let starting = HintsReport { reasons: vec![String::new()], ..none.clone() };
+        let down = HintsReport { silent: vec!["n1".to_owned()], ..starting.clone() };
+        let misses = |mode, count, hints: &HintsReport| {
+            let node = |number| NodeStatus { name: format!("n{number}"), ..NodeStatus::default() };
             let bucket = BucketInfo { n: 3, mode, ..BucketInfo::default() };
-            where_quorums_miss_writes(&nodes, &bucket).is_some()
+            where_quorums_miss_writes(&Vec::from_iter((1..=count).map(node)), hints, &bucket)
+                .is_some()
         };
-        assert!(!misses(Mode::Lww, 3, &up));
-        assert!(misses(Mode::Lww, 3, &holder) && misses(Mode::Lww, 3, &down));
-        assert!(!misses(Mode::Lww, 2, &down), "three nodes have no fallbacks");
-        assert!(!misses(Mode::Strong, 3, &holder));
+        assert!(!misses(Mode::Lww, 4, &none));
+        assert!([&holder, &starting, &down].iter().all(|hints| misses(Mode::Lww, 4, hints)));
+        assert!(!misses(Mode::Lww, 3, &down), "three nodes have no fallbacks");
+        assert!(!misses(Mode::Strong, 4, &holder));
     }
 }
