@@ -54,6 +54,10 @@ pub(crate) struct RestoreArgs {
     /// Revoked users stay revoked.
     #[arg(long)]
     grants: bool,
+    /// Restore a backup that has no grants into a cluster that replaces its own. Repeat the grants and
+    /// revocations first: a user without a grant reaches every bucket.
+    #[arg(long)]
+    allow_missing_grants: bool,
     /// Report what would be restored, without changing anything.
     #[arg(long)]
     dry_run: bool,
@@ -109,6 +113,7 @@ impl RestoreArgs {
                 (false, false) => ExistingKeys::Reject,
             },
             grants: self.grants,
+            allow_missing_grants: self.allow_missing_grants,
             dry_run: self.dry_run,
             storage: self.chain.storage(retry_for),
         };

@@ -340,6 +340,31 @@ fn corrupt_incremental_backup_restores_revocations_but_no_stale_data_from_base()
 }
 
 #[test]
+fn backup_without_grants_is_restored_into_recreated_cluster_only_on_request() {
+    let dev = DevCluster::with_nodes(1);
+    dev.ok(&words("put default k v"));
+    dev.ok(&words("access grant shop --write shop"));
+    dev.ok(&words(
+        "tls client --ca quorate-dev/ca --role read --name saver --out quorate-dev/saver",
+    ));
+    let profile = fs::read_to_string(dev.path("client.toml")).unwrap();
+    fs::write(dev.path("saver.toml"), profile.replace("client/", "saver/")).unwrap();
+    dev.ok(&words("backup b --profile quorate-dev/saver.toml"));
+    dev.ok(&words("restore b --merge"));
+
+    dev.node("kill", 1);
+    fs::remove_dir_all(dev.path("node1/data")).unwrap();
+    fs::remove_file(dev.path("node1/node.joined")).unwrap();
+    dev.node("start", 1);
+    dev.wait_until_settled();
+    let rejected = dev.fails(2, "invalid_argument", &words("restore b")).json.to_string();
+    assert!(rejected.contains("--allow-missing-grants"), "{rejected}");
+    assert!(export(&dev, "default").is_empty());
+    dev.ok(&words("restore b --allow-missing-grants"));
+    assert_eq!(dev.ok(&words("get default k")).values(), ["v"]);
+}
+
+#[test]
 fn killed_restore_resumes_grants_without_exposing_other_data() {
     let [old, new] = [1, 1].map(DevCluster::with_nodes);
     for user in 0..20 {

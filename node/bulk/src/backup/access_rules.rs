@@ -48,7 +48,8 @@ pub(super) async fn fetch_access_rules(
             Ok(reply) => return Ok(Some(reply.rules)),
             Err(error) if error.code() == ErrorCode::Denied => {
                 env.note(
-                    "warning: grants and revocations are left out, because reading them needs the role admin",
+                    "warning: grants and revocations are left out, because reading them needs the role \
+                     admin. After a total loss, you would have to repeat them by hand",
                 );
                 return Ok(None);
             }

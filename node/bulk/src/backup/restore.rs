@@ -16,6 +16,7 @@ use std::{
 
 use futures_util::StreamExt as _;
 use quorate_client::{Client, raw};
+use quorate_ring::ClusterVersion;
 use quorate_runtime::cluster::buckets::{DEFAULT_BUCKET, DEFAULT_REPLICAS, check_bucket_name};
 use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, IndexInfo, Mode};
 
@@ -79,6 +80,8 @@ pub struct Restore {
     pub existing: ExistingKeys,
     /// Restores the users' grants even in a cluster that is in use.
     pub grants: bool,
+    /// Restores a backup without access rules even where its cluster's credentials are valid.
+    pub allow_missing_grants: bool,
     /// Only reports what would be restored.
     pub dry_run: bool,
     /// How to reach the backup. Without its `retry_for`, writes are retried indefinitely.
@@ -139,8 +142,8 @@ impl Restore {
         } else {
             None
         };
-        let mut access = Box::pin(self.plan_access_rules(client, &chain, retry_for)).await?;
         Box::pin(check_restore_permission(client, retry_for)).await?;
+        let mut access = Box::pin(self.plan_access_rules(client, &chain, retry_for)).await?;
         if !self.dry_run {
             // Apply the access rules first, so that revoked credentials can never read the restored data.
             Box::pin(access.apply_to_cluster(client, retry_for)).await?;
@@ -243,6 +246,17 @@ impl Restore {
     ) -> Result<AccessRestorePlan, BulkError> {
         let mut plan = AccessRestorePlan::default();
         let manifest = chain.newest_manifest();
+        let default = client.admin().bucket(DEFAULT_BUCKET).await?;
+        let here = cluster_instance_id(&default);
+        let is_original = here.is_some() && here == manifest.cluster_instance_id();
+        let is_recreated = !is_original && manifest.cluster == Manifest::cluster_id_text(client);
+        if is_recreated && manifest.access.is_none() && !self.allow_missing_grants {
+            return Err(BulkError::invalid(
+                "the backup holds no grants or revocations, but the credentials of its cluster are valid \
+                 here, and would reach every bucket; nothing was restored. Repeat your `quorate access \
+                 grant` and `quorate access revoke` commands, if any, and then add --allow-missing-grants",
+            ));
+        }
         // A backup that was taken without the role `admin` has no rules, but its base may.
         let mut manifests = chain.layers.iter().map(|(_, manifest)| manifest);
         let Some((source, saved)) = manifests.find_map(|one| Some((one, one.access.as_ref()?)))
@@ -258,10 +272,6 @@ impl Restore {
         else {
             return Ok(plan);
         };
-        let default = client.admin().bucket(DEFAULT_BUCKET).await?;
-        let here = cluster_instance_id(&default);
-        let is_original = here.is_some() && here == manifest.cluster_instance_id();
-        let is_recreated = !is_original && manifest.cluster == Manifest::cluster_id_text(client);
         let is_whole = self.buckets.is_empty() && self.name.is_none();
         let input = format!("grants of {}", manifest.id);
         let has_no_own_grants = current.grants.is_empty()
@@ -293,7 +303,10 @@ impl Restore {
         } else {
             RulesToRestore::Nothing
         };
-        plan = AccessRestorePlan::new(saved, &current, scope, is_original || is_recreated);
+        // Until an upgrade is finalized, a user cannot be confined to nothing, and may have lost a grant.
+        let confines = is_recreated
+            || is_original && ClusterVersion::V5 <= client.admin().status().await?.cluster_version;
+        plan = AccessRestorePlan::new(saved, &current, scope, confines);
         if is_new && !self.dry_run {
             plan.checkpoint = UnfinishedRestoreMarker::write_or_delete_marker(
                 self.storage.env,
