@@ -495,6 +495,10 @@ impl ImportWorker {
     ) -> Result<GetReply, BulkError> {
         loop {
             let get = self.client.bucket(self.bucket.as_str()).get(&line.key.key);
+            let get = match &self.writer {
+                Some(writer) if self.mode == Mode::Counter => get.sites(writer.sites()),
+                Some(_) | None => get,
+            };
             match self.batchers.gets.send(get.sort(&line.key.sort)).await {
                 Ok(got) => return Ok(got),
                 Err(failure) => backoff.on_error(failure).await?,

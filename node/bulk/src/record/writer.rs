@@ -8,7 +8,7 @@ use std::{
 use quorate_client::{Client, Context, OpId, Put, raw};
 use quorate_model::versions::mode::backup_restore::RESTORE_BACKDATE_MS;
 use quorate_wire::{
-    BucketInfo, ErrorBody, ErrorCode, GetReply, Mode, Name, Restore, RestoredSibling,
+    BucketInfo, ErrorBody, ErrorCode, GetReply, Mode, Name, Restore, RestoredSibling, Sites,
     frame::VALUE_BYTES_MAX,
 };
 
@@ -295,6 +295,13 @@ impl RecordWriter {
         self.bucket.mode == Mode::Strong
     }
 
+    /// The sites that each request waits for, unless the bucket is strong. Counts that two sites have set
+    /// independently would add up, so a counter is read and set in all.
+    pub(crate) fn sites(&self) -> Sites {
+        let is_everywhere = self.bucket.mode == Mode::Counter && self.bucket.site_count() > 1;
+        if is_everywhere { Sites::All } else { Sites::Count(1) }
+    }
+
     async fn read_stored_record(
         &self,
         record: &BulkRecord,
@@ -306,7 +313,8 @@ impl RecordWriter {
                 .bucket(self.bucket.name.as_str())
                 .get(&record.key.key)
                 .sort(&record.key.sort);
-            let get = if self.is_strong() { get } else { get.pr(self.bucket.r) };
+            let get =
+                if self.is_strong() { get } else { get.pr(self.bucket.r).sites(self.sites()) };
             let get = if is_large_record(record) { get.timeout(LARGE_RECORD_TIMEOUT) } else { get };
             match self.batchers.gets.send(get).await {
                 Ok(got) => return Ok(got),
@@ -334,7 +342,7 @@ impl RecordWriter {
             build_sibling_put(client, bucket, &record.key, first).if_absent()
         };
         // Use a strict quorum, because a fallback node cannot see the key's existing values.
-        Ok(if self.is_strong() { put } else { put.sloppy(false) })
+        Ok(if self.is_strong() { put } else { put.sloppy(false).sites(self.sites()) })
     }
 
     /// Replaces the values that were `seen` with those of the record. Without a context, the key must be new.

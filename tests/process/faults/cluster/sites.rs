@@ -9,7 +9,7 @@ use quorate_harness::{
     files_containing,
     http::{HttpClient, metrics},
     redis::{RedisClient, has_prefix},
-    wait_until, words,
+    spawn, wait_until, words,
 };
 use serde_json::{Value, json};
 
@@ -124,6 +124,33 @@ fn partitioned_sites_serve_all_modes_and_converge_after_heal() {
         (agrees(&sites[0]) && agrees(&sites[1])).then_some(()).ok_or_else(|| sites.clone())
     });
     assert!(metrics(&dev, 1).contains("quorate_site_lag_seconds{site=\"us\"}"));
+}
+
+#[test]
+fn counters_that_are_imported_or_restored_through_two_sites_do_not_add_up() {
+    let dev = start("--sites eu=1,us=1 --delay 50ms");
+    dev.ok(&words("bucket create likes --mode counter --timeout 1m"));
+    // Separate state directories stand for different machines, which share no lock.
+    let run_in_both = |lines: [&str; 2]| {
+        let children = [("eu", lines[0]), ("us", lines[1])].map(|(site, line)| {
+            let line = format!("--profile quorate-dev/client-{site}.toml {line}");
+            spawn(dev.command(&words(&line)).env("XDG_STATE_HOME", dev.dir.path().join(site)))
+        });
+        children.map(|child| child.wait_with_output().unwrap())
+    };
+    let count = || run_in_site(&dev, "us", "get likes k --sites all --value").trim().to_owned();
+    for value in ["5", "7"] {
+        let line = json!({ "key": "k", "siblings": [{ "value": value }] });
+        fs::write(dev.dir.path().join("in"), format!("{line}\n")).unwrap();
+        let outputs = run_in_both(["import likes in --replace"; 2]);
+        assert!(outputs.iter().any(|output| output.status.success()), "{outputs:?}");
+        assert_eq!(count(), value);
+        dev.ok(&words(&format!("backup b{value} --bucket likes")));
+    }
+    run_in_site(&dev, "eu", "delete likes k --sites all");
+    let outputs = run_in_both(["restore b5 --merge", "restore b7 --merge"]);
+    assert!(outputs.iter().all(|output| output.status.success()), "{outputs:?}");
+    assert!(["5", "7"].contains(&count().as_str()));
 }
 
 #[test]

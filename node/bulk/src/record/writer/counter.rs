@@ -52,7 +52,8 @@ impl RecordWriter {
     ) -> Result<RecordWriteOutcome, BulkError> {
         let sum = parse_counter(value)?;
         let bucket = self.client.bucket(&self.bucket.name);
-        let add = bucket.increment(&record.key.key, sum).sort(&record.key.sort).sloppy(false);
+        let add = bucket.increment(&record.key.key, sum).sort(&record.key.sort);
+        let add = add.sloppy(false).sites(self.sites());
         let create = expiry.set_expiry_on(add.clone().if_absent());
         let text = Some(sum.to_string().into());
         let mut result = RecordWriteOutcome::Added;
@@ -117,7 +118,8 @@ impl RecordWriter {
             .delete(&record.key.key)
             .sort(&record.key.sort)
             .context(&got.context.map(Context::from_bytes))
-            .sloppy(false);
+            .sloppy(false)
+            .sites(self.sites());
         let Err(failure) = self.batchers.deletes.send(delete).await else {
             return Ok(true);
         };
