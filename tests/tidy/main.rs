@@ -97,6 +97,12 @@ const LAYERS: &[(&str, &[&str], &str)] = &[
         "config os simulated_network memory access observe net disk host quic http front_end boot",
     ),
     (
+        "node/bulk/src",
+        &[],
+        "error files progress_counters environment progress retry batcher write_batches restore_marker \
+         record backup import",
+    ),
+    (
         "node/cli",
         &[],
         "failure files help_examples terminal bulk data maintenance cluster node_setup arguments help \

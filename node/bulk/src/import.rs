@@ -404,7 +404,7 @@ impl ImportRun<'_> {
         let (counts, lines_read) = (tally.clone(), self.lines_read.clone());
         let progress =
             ProgressDisplayTask::start_display(self.args.env, tally.clone(), unit, move || {
-                // The reader is thousands of lines ahead, so scale its position by the share of finished lines.
+                // The reader is far ahead, so scale its position by the share of finished lines.
                 let (bytes, size) = position()?;
                 let ended = counts.done_count() + counts.failed_count();
                 let read = lines_read.load(Ordering::Relaxed).max(1);
