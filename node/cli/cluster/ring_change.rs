@@ -261,11 +261,7 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
         Right("SIZE"),
         Right("RECEIVES"),
     ];
-    let weights = |weights: [Option<u32>; 2]| {
-        // A node of release 0.5 reports no weights.
-        let absent = if weights == [None; 2] { "unknown" } else { "-" };
-        weights.map(|weight| weight.map_or_else(|| absent.to_owned(), |it| it.to_string()))
-    };
+    let weight = |weight: Option<u32>| weight.map_or_else(|| "-".to_owned(), |it| it.to_string());
     let size = |bytes: Option<u64>| bytes.map_or_else(|| "unknown".to_owned(), format_size);
     let change = |[before, after]: [String; 2]| {
         if before == after { before } else { format!("{before} -> {after}") }
@@ -277,7 +273,7 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
             node.name.clone(),
             node.site.clone(),
             node.zone.clone(),
-            change(weights([node.weight_before, node.weight_after])),
+            change([node.weight_before, node.weight_after].map(weight)),
             change([node.before, node.after].map(|count| count.to_string())),
             node.moves_in.to_string(),
             node.moves_out.to_string(),

@@ -235,11 +235,6 @@ fn non_blocking_warnings(
         }
     }
     warnings.extend(status.nodes.iter().filter_map(|node| describe_clock_offset(node)));
-    if status.nodes.iter().all(|node| node.clock_offset_ms.is_none()) {
-        let note =
-            "the clocks were not checked, because the node that responded runs an older release";
-        warnings.push(note.to_owned());
-    }
     if !after.has_majority() {
         let (left, all) = after.running_and_total_nodes();
         warnings.push(format!(

@@ -4,6 +4,7 @@ mod bootstrap;
 mod directory_owner;
 mod dns_cache;
 mod membership_file;
+mod old_cluster;
 mod open_node;
 mod open_store;
 mod reload_credentials;

@@ -46,7 +46,7 @@ struct ClusterView<'a> {
     /// The number of shards that each node has in the ring. Absent unless some node has several.
     #[serde(skip_serializing_if = "Option::is_none")]
     shards: Option<usize>,
-    /// The node whose view this is; null if it runs release 0.5.0.
+    /// The node whose view this is.
     seen_by: Option<&'a str>,
     /// The total of the nodes that responded.
     hints: u64,

@@ -14,7 +14,7 @@ use quorate_core::node::{META_CONFIG_KEY, META_MEMBERS_KEY};
 use quorate_model::storage::{Table, Write, cluster_state::store_data_dir_version};
 use quorate_ring::{ClusterConfig, PartitionCount, Ring, ShardCount};
 use quorate_runtime::cluster::pending_members::JoinResponse;
-use quorate_store::{DiskEngine, Engine as _, OpenError, SyncMode};
+use quorate_store::{DiskEngine, Engine as _, SyncMode};
 
 use super::membership_file::MembershipFile;
 use crate::{
@@ -78,32 +78,8 @@ pub(super) fn check_or_record_site(
     }
 }
 
-/// Rejects a data directory whose finalization was interrupted after its FORMAT file had been raised. The
-/// store rejects all other old directories before it opens them.
-pub(super) fn check_data_dir_version(
-    config: &NodeConfig,
-    read_meta: impl Fn(&[u8]) -> Option<Bytes>,
-) -> Result<(), ServeError> {
-    let stored =
-        read_meta(META_CONFIG_KEY).and_then(|bytes| ClusterConfig::from_bytes(&bytes).ok());
-    if stored.is_some_and(|stored| stored.check_upgrade_finalized().is_err()) {
-        let dir = config.data_dir.clone();
-        return Err(OpenError::NotFinalized { dir }.into());
-    }
-    Ok(())
-}
-
-/// Fails if the node runs fewer shards than its stored configuration has.
-pub(super) fn check_stored_shards(
-    config: &NodeConfig,
-    read_meta: impl Fn(&[u8]) -> Option<Bytes>,
-) -> Result<(), ServeError> {
-    let stored =
-        read_meta(META_CONFIG_KEY).and_then(|bytes| ClusterConfig::from_bytes(&bytes).ok());
-    stored.map_or(Ok(()), |stored| check_shards(config, &stored))
-}
-
-fn check_shards(config: &NodeConfig, cluster: &ClusterConfig) -> Result<(), ServeError> {
+/// Fails if the node runs fewer shards than the configuration `cluster` has.
+pub(super) fn check_shards(config: &NodeConfig, cluster: &ClusterConfig) -> Result<(), ServeError> {
     let (setting, needed) = (config.shards, shards_in_either_ring(cluster).get());
     if setting < needed { Err(ServeError::TooFewShards { setting, needed }) } else { Ok(()) }
 }
@@ -283,9 +259,6 @@ pub(super) fn adopt_join_response(
         Ring::from_bytes(&join_response.ring).map_err(|error| invalid_response(&error))?;
     let cluster_config = ClusterConfig::from_bytes(&join_response.config)
         .map_err(|error| invalid_response(&error))?;
-    cluster_config.check_upgrade_finalized().map_err(|error| {
-        ServeError::invalid_config(&format!("this node has not joined: {error}"))
-    })?;
     check_shards(config, &cluster_config)?;
     let bootstrap = InitialClusterInfo {
         initial_ring,

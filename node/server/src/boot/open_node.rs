@@ -215,7 +215,8 @@ impl NodeStartup {
         let files = ConnectionLimits::new(budget, self.files).store_files;
         let options =
             DiskOptions { may_quarantine: may_replace, ..store_options(&config, budget, files) };
-        let (engine, report) = open_store::open(&config, &joiner, options)?;
+        let (engine, report) =
+            open_store::open(&config, &joiner, &membership, options, &self.stop)?;
         let is_alone = joiner.seed_addresses.is_empty() && membership.addresses().next().is_none();
         if is_alone && report.quarantined.is_some() {
             // The only copy of the cluster's configuration was in that store.

@@ -13,7 +13,7 @@
 use std::{
     collections::BTreeMap,
     mem,
-    net::{SocketAddr, TcpListener, UdpSocket},
+    net::{TcpListener, UdpSocket},
     sync::{Arc, Mutex},
     thread,
     time::Duration,
@@ -249,11 +249,11 @@ impl Sockets {
             let address = address.to_owned();
             move |source| ServeError::Bind { address, key, source }
         };
-        let quic = parse_address(&config.listen)
+        let quic = listener::parse_address(&config.listen)
             .and_then(transport::bind)
             .map_err(bind_error(&config.listen, "listen"))?;
         let listen = |address: &String, key| {
-            let listener = parse_address(address).and_then(listener::bind);
+            let listener = listener::parse_address(address).and_then(listener::bind);
             listener.map_err(bind_error(address, key))
         };
         Ok(Self {
@@ -264,15 +264,11 @@ impl Sockets {
     }
 }
 
-fn parse_address(address: &str) -> std::io::Result<SocketAddr> {
-    address.parse().map(listener::with_ipv4_fallback).map_err(std::io::Error::other)
-}
-
 /// Binds the QUIC ports of all shards but the first.
 fn bind_further_shards(config: &NodeConfig) -> Result<Vec<UdpSocket>, ServeError> {
     let bind = |shard| {
         let address = config.for_shard(shard).listen;
-        let socket = parse_address(&address).and_then(transport::bind);
+        let socket = listener::parse_address(&address).and_then(transport::bind);
         socket.map_err(|source| ServeError::BindShard { address, shards: config.shards, source })
     };
     config.shard_count().iter().skip(1).map(bind).collect()

@@ -228,7 +228,6 @@ fn check_join_response(
     let config = Ring::from_bytes(&join_response.ring)
         .and_then(|_| ClusterConfig::from_bytes(&join_response.config))
         .map_err(|error| format!("the response is invalid: {error}"))?;
-    config.check_upgrade_finalized().map_err(|error| error.to_string())?;
     if config.member(me).is_none() {
         return Err("its cluster does not list this node".to_owned());
     }

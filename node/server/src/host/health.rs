@@ -10,7 +10,6 @@ use std::{
 };
 
 use quorate_client::tls::Identity;
-use quorate_model::format_gate;
 use quorate_ring::MemberId;
 use quorate_store::EngineKind;
 use quorate_view::{
@@ -146,8 +145,7 @@ impl HealthMonitor {
             usage.record(UsageSample { epoch, elapsed, locked, process_cpu, machine_idle });
         }
         let config = usage.was_limited_by_lock(cores).then(|| self.host.cluster_config())?;
-        let is_possible = config.ring.node_count() > 1
-            && format_gate::SHARDS.is_enabled_at_version(config.version);
+        let is_possible = config.ring.node_count() > 1;
         more_shards_advice(self.host.node_name(), config.ring.shards()).filter(|_| is_possible)
     }
 

@@ -290,11 +290,6 @@ impl Host {
         };
         tasks.spawn_on(audit::with_remote_address(address, task), runtime);
     }
-
-    /// True if the ring has several shards per node, or is changing from or to such a ring.
-    pub(crate) fn has_ring_with_shards(&self) -> bool {
-        ShardCount::ONE < shards_in_either_ring(&self.cluster_config())
-    }
 }
 
 /// Returns the number of shards that each node must run under this configuration.

@@ -235,6 +235,15 @@ impl FrameStream {
         }
     }
 
+    /// Receives the connecting side's hello, without responding.
+    pub(crate) async fn read_hello(&mut self) -> Result<(Frame, Hello), HandshakeError> {
+        let frame = self.receive_one_up_to_size(HELLO_BYTES_MAX).await?;
+        if frame.kind != kind::HELLO {
+            return Err(HandshakeError::NoHello);
+        }
+        parse_hello(&frame.body).map(|hello| (frame, hello))
+    }
+
     /// Receives the connecting side's hello, responds with `reply`, and returns the hello. Sends an error
     /// instead if the other side is incompatible, or does not support the cluster version `oldest`.
     pub(crate) async fn receive_hello(
@@ -244,11 +253,7 @@ impl FrameStream {
         mut reply: HelloReply,
         oldest: ClusterVersion,
     ) -> Result<Hello, HandshakeError> {
-        let frame = self.receive_one_up_to_size(HELLO_BYTES_MAX).await?;
-        if frame.kind != kind::HELLO {
-            return Err(HandshakeError::NoHello);
-        }
-        let hello = parse_hello(&frame.body)?;
+        let (frame, hello) = self.read_hello().await?;
         let agreed = match hello.negotiate_protocol(cluster) {
             Ok(proto) if proto < oldest.get() => {
                 tracing::warn!(

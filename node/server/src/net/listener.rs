@@ -26,8 +26,13 @@ pub const BACKLOG: u16 = u16::MAX;
 #[cfg(target_os = "linux")]
 const SOCKET_UNSENT_BYTES_MAX: u32 = 128 << 10;
 
+/// Parses the setting of an address to listen on.
+pub(crate) fn parse_address(address: &str) -> io::Result<SocketAddr> {
+    address.parse().map(with_ipv4_fallback).map_err(io::Error::other)
+}
+
 /// Replaces `[::]`, which stands for all IPv6 and IPv4 addresses, by `0.0.0.0` if the kernel lacks IPv6.
-pub(crate) fn with_ipv4_fallback(address: SocketAddr) -> SocketAddr {
+fn with_ipv4_fallback(address: SocketAddr) -> SocketAddr {
     if address.ip() == Ipv6Addr::UNSPECIFIED
         && Socket::new(Domain::IPV6, Type::DGRAM, None).is_err()
     {

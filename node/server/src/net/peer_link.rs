@@ -500,9 +500,10 @@ impl Link {
         }
     }
 
-    /// Makes future handshakes fail unless the peer supports this cluster version.
+    /// Makes future handshakes fail unless the peer supports this cluster version, and one of this release.
     pub(crate) fn require_cluster_version(&self, version: ClusterVersion) {
-        self.hello.lock().expect("a panic ends the process").proto_min = version.get();
+        self.hello.lock().expect("a panic ends the process").proto_min =
+            version.max(ClusterVersion::OLDEST).get();
     }
 
     pub(crate) fn set_peer_version(&self, version: ClusterVersion) {

@@ -13,7 +13,6 @@ use quorate_client::{
     tls::{Alpn, Credentials, TlsError, peer_identity},
     transport::{self, close},
 };
-use quorate_model::format_gate;
 use quorate_ring::{ClusterVersion, DEFAULT_SITE_NAME, MemberId};
 use quorate_runtime::message::Principal;
 use quorate_wire::{FrameReader, Hello, HelloReply, Limit};
@@ -53,7 +52,6 @@ const PEER_STREAMS_MAX: u32 = 8;
 /// An admin who has revoked itself keeps its connection for this time, to learn which nodes have confirmed.
 /// The node rejects its new requests meanwhile.
 const SELF_REVOCATION_GRACE: Duration = Duration::from_secs(3);
-const OLD_CLIENT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the QUIC settings for accepted connections. Each begins with the smallest window, because a
 /// window cannot be taken back once it is granted.
@@ -263,8 +261,8 @@ impl QuicAcceptor {
         user: &Arc<User>,
         handle: &ConnectionHandle,
     ) -> Result<(), AcceptError> {
-        let (hello, (send, control)) =
-            self.accept_hello(connection, self.host.cluster_config().version).await?;
+        let oldest = self.host.cluster_config().version.max(ClusterVersion::OLDEST);
+        let (hello, (send, control)) = self.accept_hello(connection, oldest).await?;
         if hello.is_join_request {
             let response = join::on_join_request(&self.host, user, send, control);
             let result = timeout(2 * HANDSHAKE_TIMEOUT, response).await;
@@ -394,13 +392,7 @@ impl QuicAcceptor {
             self.host.metrics.count_rejected(Limit::Connections);
             connection.close(quic_close_code(close::HELLO), full.to_string().as_bytes());
         })?;
-        let is_sharded = self.host.has_ring_with_shards();
-        let oldest =
-            if is_sharded { format_gate::SHARDS.min_version() } else { ClusterVersion::OLDEST };
-        let (hello, (send, frames)) = self.accept_hello(connection, oldest).await?;
-        if !format_gate::SHARDS.is_enabled_at_version(ClusterVersion::new(hello.proto_max)) {
-            self.tasks.spawn(close_when_sharded(self.host.clone(), connection.clone()));
-        }
+        let (_, (send, frames)) = self.accept_hello(connection, ClusterVersion::OLDEST).await?;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(CLIENT_STREAMS_MAX));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
         let pool = self
@@ -487,18 +479,6 @@ impl QuicAcceptor {
         });
         send_queue
     }
-}
-
-/// Disconnects a client that cannot decode a ring with shards, once there is one. When it reconnects, the
-/// handshake tells it to upgrade.
-async fn close_when_sharded(host: Arc<Host>, connection: Connection) {
-    while !host.has_ring_with_shards() {
-        if timeout(OLD_CLIENT_CHECK_INTERVAL, connection.closed()).await.is_ok() {
-            return;
-        }
-    }
-    connection
-        .close(quic_close_code(close::HELLO), b"the cluster has shards now; upgrade this client");
 }
 
 /// Closes the whole connection if a stream did not contain valid frames.

@@ -6,7 +6,7 @@
 use std::{
     iter::{repeat, repeat_n},
     net::SocketAddr,
-    sync::Arc,
+    sync::{Arc, Once},
     time::Duration,
 };
 
@@ -23,12 +23,14 @@ use quorate_client::{
         close, connect,
     },
 };
-use quorate_ring::{Member, MemberId, RingEpoch, Shard};
+use quorate_ring::{ClusterConfig, Member, MemberId, RingEpoch, Shard, UpgradeNotFinalized};
 use quorate_runtime::{
     cluster::pending_members::{JoinResponse, MemberRecord},
     message::wire::kind,
 };
-use quorate_wire::{ErrorBody, ErrorCode, Hello, Response, decode_body, frame};
+use quorate_wire::{
+    ErrorBody, ErrorCode, Hello, Response, decode_body, frame, hello::PROTOCOL_MAX,
+};
 use serde::{Deserialize, Serialize};
 use tokio::{
     runtime::Builder,
@@ -127,6 +129,8 @@ enum JoinError {
     InvalidResponse(#[from] quorate_wire::DecodeError),
     #[error("{}", .0.message)]
     Rejected(ErrorBody),
+    #[error(transparent)]
+    OldCluster(#[from] UpgradeNotFinalized),
 }
 
 impl JoinError {
@@ -138,6 +142,7 @@ impl JoinError {
             Self::Rejected(error) => error.code != ErrorCode::Unavailable,
             Self::Tls(_)
             | Self::Loopback(_)
+            | Self::OldCluster(_)
             | Self::Handshake(HandshakeError::Rejected(_) | HandshakeError::Incompatible(_)) => {
                 true
             }
@@ -328,7 +333,8 @@ impl Joiner {
         if let Some(rejection) = certificate_rejection(&connection) {
             return Err(rejection.into());
         }
-        let name = certificate.member_name(&exchange?.node).to_owned();
+        let reply = exchange?;
+        let name = certificate.member_name(&reply.node).to_owned();
         let states_default_weight = self.states_default_weight;
         let member_record = MemberRecord { states_default_weight, ..MemberRecord::from(&self.me) };
         let request = JoinRequest { member: member_record, status };
@@ -338,7 +344,14 @@ impl Joiner {
         endpoint.wait_idle().await;
         match response.kind {
             kind::JOIN_RESPONSE => {
-                Ok((Responder { name, certificate }, decode_body(&response.body)?))
+                let response: JoinResponse = decode_body(&response.body)?;
+                // A member of this release is about to finalize the upgrade of such a cluster.
+                if reply.proto < PROTOCOL_MAX
+                    && let Ok(config) = ClusterConfig::from_bytes(&response.config)
+                {
+                    config.check_upgrade_finalized()?;
+                }
+                Ok((Responder { name, certificate }, response))
             }
             frame::kind::ERROR => Err(JoinError::Rejected(decode_body(&response.body)?)),
             _ => Err(JoinError::Handshake(HandshakeError::NoHello)),
@@ -376,7 +389,7 @@ impl Joiner {
     /// the node if they belong to a cluster with another one.
     pub(crate) async fn check_initial_members(self: Arc<Self>, host: Arc<Host>) {
         let count = self.seed_addresses.len();
-        let (this, host) = (&self, &host);
+        let (this, host, first_refusal) = (&self, &host, &Once::new());
         let ask = |(at, pause): (usize, Duration)| async move {
             sleep(pause).await;
             if !host.awaits_initial_members() {
@@ -388,6 +401,9 @@ impl Joiner {
             }
             let (address, status) = (&this.seed_addresses[at], JoinerStatusReport::default());
             let response = this.request_join(&host.credentials(), address, status).await;
+            if let Err(JoinError::OldCluster(error)) = &response {
+                first_refusal.call_once(|| tracing::error!("this node cannot serve yet: {error}"));
+            }
             response.is_ok_and(|(from, response)| {
                 host.check_expiry_and_revocation(&from.certificate).is_ok()
                     && host.stop_if_initial_members_differ(&response)

@@ -290,9 +290,7 @@ impl ClusterMetrics {
         let agreed = |pair: &PeerSyncReport| {
             pair.agreed_ms_ago.map_or(0, |ago| now.wall_ms.saturating_sub(ago))
         };
-        // A peer of release 0.5 does not report the results of the exchanges that it initiates.
-        let initiated = now.replica_pairs.iter().filter(|pair| pair.is_initiator);
-        let oldest = initiated.map(agreed).min().unwrap_or(0);
+        let oldest = now.replica_pairs.iter().map(agreed).min().unwrap_or(0);
         #[expect(clippy::cast_precision_loss, reason = "Unix milliseconds fit in f64")]
         self.last_sync_time.set(oldest as f64 / 1e3);
     }
