@@ -14,7 +14,6 @@ use std::{
     thread::{self, ScopedJoinHandle},
 };
 
-use bytes::Bytes;
 use quorate_client::transport::EndpointKeys;
 use quorate_core::node::{META_MEMBERS_KEY, Node, Options, StoredClusterState};
 use quorate_model::{

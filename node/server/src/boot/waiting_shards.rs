@@ -114,7 +114,7 @@ fn remaining_blocker(
 ) -> Option<RebuildBlocker> {
     match verdict {
         Ok(()) => {
-            tracing::warn!("the other replicas have confirmed that they can rebuild this store")
+            tracing::warn!("the other replicas have confirmed that they can rebuild this store");
         }
         Err(blocker) if config.data_dir.join(ABANDON_STORE_MARKER_FILE).exists() => {
             tracing::warn!(%blocker, "abandoning the store, as {ABANDON_STORE_MARKER_FILE} requests");
