@@ -36,7 +36,11 @@
 //! | `command_info` | `COMMAND`: where the keys of each command are |
 //! | `cluster_emulation` | the nodes, as clients for Redis Cluster and Sentinel ask for them |
 //! | `readiness` | whether this node is ready for clients now; closes their connections if it is not |
-#![expect(clippy::disallowed_methods, reason = "the front ends do IO and read clocks")]
+#![expect(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "the front ends are not simulated"
+)]
 
 mod authorization;
 mod blocking_pop_waiters;

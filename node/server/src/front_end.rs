@@ -11,6 +11,7 @@ pub use crate::{
     access::{
         ConnectionHandle, ConnectionRegistry, PortKind,
         plaintext_policy::{PlaintextPolicy, TLS_ADVICE, TLS_REQUIRED_MESSAGE, TransportSecurity},
+        user::BadCredential,
     },
     config::{MultiKeyTransactionPolicy, PipelineOrdering, REDIS_DATABASES, files::FrontendTls},
     host::{
@@ -22,6 +23,7 @@ pub use crate::{
     memory::{
         budget::MemoryBudget,
         pool::{ALWAYS_GRANTED_LEASE_BYTES, ByteLease, BytePool, FairSemaphore, Permit},
+        response_size_estimates::ResponseSizeEstimates,
     },
     net::{
         advertised_address::ClientFacingAddress,

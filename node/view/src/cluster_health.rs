@@ -48,6 +48,7 @@ pub enum Severity {
 }
 
 impl Severity {
+    /// The name in lower case.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Critical => "critical",

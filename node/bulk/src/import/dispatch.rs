@@ -107,7 +107,7 @@ impl LineChunk {
                         chunk.lines.push(line);
                     }
                     Ok(Err(bad)) => {
-                        run.tally.add_failure(bad.number, &BulkError::invalid(bad.message))
+                        run.tally.add_failure(bad.number, &BulkError::invalid(bad.message));
                     }
                     Err(failure) => chunk.end = Some(Err(failure)),
                 }

@@ -12,7 +12,9 @@ const EXTRA_UNAUTHENTICATED_MAX: usize = 512;
 /// A kind of port on which a node accepts connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PortKind {
+    /// HTTP and HTTPS.
     Http,
+    /// Redis, with or without TLS.
     Redis,
     /// Native clients and peers. They share one UDP socket, so they need no file descriptors.
     Quic,

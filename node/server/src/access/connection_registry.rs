@@ -48,6 +48,7 @@ const HANDSHAKES_PER_YIELD_MAX: usize = 4;
 /// All open connections.
 #[derive(Debug)]
 pub struct ConnectionRegistry {
+    /// How many connections each port may have.
     pub limits: ConnectionLimits,
     table: Mutex<ConnectionTable>,
     /// Wakes the acceptors when a connection has ended.
@@ -221,6 +222,7 @@ impl ConnectionHandle {
 
     /// Sets or replaces the connection's user, and returns the [`Self::access_ended`] token. Fails if the
     /// port is full and the user already has a fair share of it. Never fails for a cluster member.
+    #[expect(clippy::missing_panics_doc, reason = "only a broken invariant panics")]
     pub fn set_authenticated_user(&self, user: Arc<User>) -> Result<CancellationToken, PortFull> {
         let mut table = self.lock_table();
         if user.auth_method == AuthMethod::NodeCertificate {
@@ -284,6 +286,7 @@ impl ConnectionHandle {
         self.lock_table().entries[&self.id].access_ended.clone()
     }
 
+    /// Whether the connection has a user.
     pub fn is_authenticated(&self) -> bool {
         self.lock_table().entries[&self.id].user.is_some()
     }

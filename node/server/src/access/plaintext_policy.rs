@@ -13,6 +13,7 @@ pub const TLS_ADVICE: &str = "Use TLS on the same port (https:// or rediss://). 
 /// Whether a connection is protected against eavesdropping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransportSecurity {
+    /// With TLS.
     Tls,
     /// Without TLS, over loopback or a network that the operator trusts.
     TrustedPlaintext,
@@ -23,7 +24,9 @@ pub enum TransportSecurity {
 /// From which addresses a node accepts tokens without TLS (the `plaintext` setting).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlaintextPolicy {
+    /// Only from this machine.
     FromLoopback,
+    /// From every address.
     FromAnywhere,
 }
 

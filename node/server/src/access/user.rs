@@ -12,6 +12,7 @@ use rustls::{pki_types::CertificateDer, server::ParsedCertificate};
 /// An authenticated user, with the kind and expiry time of its credential.
 #[derive(Debug)]
 pub struct User {
+    /// Who the user is, and its role.
     pub principal: Principal,
     pub(crate) auth_method: AuthMethod,
     /// When the credential expires, in Unix seconds.
@@ -33,12 +34,14 @@ pub(crate) enum AuthMethod {
 
 /// Why a credential is rejected. Reveals no more than its holder may know.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum BadCredential {
+pub enum BadCredential {
     /// The token is malformed, forged, or signed with a key that this node does not trust.
     #[error("the token is not valid for this cluster")]
     Invalid,
+    /// The named credential is past its expiry time.
     #[error("the {0} has expired")]
     Expired(String),
+    /// The named credential, or its user, is revoked.
     #[error("the {0} has been revoked")]
     Revoked(String),
     #[error("the {0} was issued by a CA that is no longer trusted")]

@@ -72,6 +72,7 @@ pub(crate) fn read_credentials(config: &NodeConfig) -> Result<Credentials, Serve
 
 /// The server certificates of the HTTPS and Redis ports, whose clients need no certificate.
 pub struct FrontendTls {
+    /// The acceptor of the Redis port.
     pub redis: TlsAcceptor,
     pub(crate) http: TlsAcceptor,
     pub(crate) redis_certificate: FrontendCertificate,

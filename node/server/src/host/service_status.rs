@@ -12,7 +12,9 @@ use super::Host;
 /// The stage of a shard's life cycle. A node is at the greatest stage of its shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LifecycleStage {
+    /// It serves clients.
     Ready,
+    /// It is not ready yet.
     Starting,
     /// The node is being drained or stopped, but serves requests until its grace period ends.
     Draining,
@@ -23,6 +25,7 @@ pub enum LifecycleStage {
 /// The state that determines whether the node can serve clients.
 #[derive(Clone, Copy, Debug)]
 pub struct ServiceStatus {
+    /// The greatest stage of its shards.
     pub stage: LifecycleStage,
     /// The number of nodes in the ring.
     pub members: usize,
@@ -38,6 +41,7 @@ fn unreachable_peers(view: StateView<'_>, shard: Shard) -> impl Iterator<Item = 
 }
 
 impl Host {
+    /// Returns the state of the whole node, with the peers that this shard reaches.
     pub fn service_status(&self) -> ServiceStatus {
         let stages = self.process.serving_hosts().map(|shard| shard.lifecycle_stage());
         let stage = stages.max().unwrap_or(LifecycleStage::Starting);

@@ -80,6 +80,7 @@ impl MemoryBudget {
         Self { engine, ..self }
     }
 
+    /// The whole budget, in bytes.
     pub const fn total(self) -> usize {
         self.total
     }

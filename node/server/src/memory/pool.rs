@@ -65,6 +65,7 @@ pub struct Permit {
 }
 
 impl FairSemaphore {
+    /// Creates a semaphore with `count` permits.
     pub fn new(count: usize) -> Self {
         let wakeups_max =
             if count > PERMIT_WAKEUPS_PER_ROUND { PERMIT_WAKEUPS_PER_ROUND } else { 1 };
@@ -87,6 +88,7 @@ impl FairSemaphore {
         (!share.is_full()).then(|| Permit { _lease: share.reserve_without_waiting(1) })
     }
 
+    /// The number of permits that a user holds.
     pub fn permits_held_by(&self, user: &str) -> usize {
         self.0.sub_pool_for_user(user).used()
     }
@@ -100,6 +102,7 @@ pub struct ByteLease {
 }
 
 impl BytePool {
+    /// Creates a pool of `max` bytes.
     pub fn new(max: usize) -> Arc<Self> {
         Self::with_parent(max, ParentPool::None, 1)
     }
@@ -111,6 +114,7 @@ impl BytePool {
 
     /// Returns a user's share of this pool. If this is a sub-pool, the result is a sub-pool of the user's
     /// share of the parent.
+    #[expect(clippy::missing_panics_doc, reason = "no lock is ever poisoned")]
     pub fn sub_pool_for_user(self: &Arc<Self>, user: &str) -> Arc<Self> {
         let mut shares = self.shares.lock().expect("a panic ends the process");
         if let Some(share) = shares.get(user).and_then(Weak::upgrade) {
@@ -149,10 +153,12 @@ impl BytePool {
         })
     }
 
+    /// The size of the pool, in bytes.
     pub const fn max(&self) -> usize {
         self.max
     }
 
+    /// The bytes that are charged now.
     pub fn used(&self) -> usize {
         self.used.load(Ordering::Relaxed)
     }
@@ -187,6 +193,7 @@ impl BytePool {
         }
     }
 
+    /// Whether a new reservation would have to wait.
     pub fn is_full(&self) -> bool {
         self.max <= self.bytes_counted_against_max()
             || (SUB_POOL_GUARANTEED_BYTES < self.used()
@@ -214,6 +221,7 @@ impl BytePool {
     }
 
     /// True if a task waits for bytes in any user's share of this pool.
+    #[expect(clippy::missing_panics_doc, reason = "no lock is ever poisoned")]
     pub fn has_waiters_of_any_user(&self) -> bool {
         let shares = self.shares.lock().expect("a panic ends the process");
         shares.values().filter_map(Weak::upgrade).any(|share| share.has_waiters())
@@ -285,6 +293,7 @@ impl BytePool {
 }
 
 impl ByteLease {
+    /// The bytes that this lease holds.
     pub const fn bytes(&self) -> usize {
         self.bytes
     }

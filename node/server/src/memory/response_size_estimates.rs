@@ -70,7 +70,7 @@ impl BucketEstimateIndex {
 
 /// The mean bytes of the stored data in recent responses, by bucket and [`ResponseKind`].
 #[derive(Debug)]
-pub(crate) struct ResponseSizeEstimates(Vec<[AtomicUsize; 3]>);
+pub struct ResponseSizeEstimates(Vec<[AtomicUsize; 3]>);
 
 impl ResponseSizeEstimates {
     pub(crate) fn new() -> Self {

@@ -31,14 +31,18 @@ pub const BUDGET_EXEMPT_RESPONSE_BYTES: usize = 1 << 10;
 /// The node's pools of memory for its connections.
 #[derive(Debug)]
 pub struct BufferPools {
+    /// The shard's budget, from which the sizes of the pools follow.
     pub budget: MemoryBudget,
+    /// For requests that are arriving or in progress.
     pub requests: Arc<BytePool>,
+    /// For responses, until they have been sent.
     pub responses: Arc<BytePool>,
     pub(crate) peers: Arc<BytePool>,
     pub(crate) pubsub_relay: Arc<BytePool>,
     pub(crate) reads: Arc<BytePool>,
     /// Permits for each QUIC client's streams beyond its first, because each may buffer a small frame.
     pub(crate) stream_permits: FairSemaphore,
+    /// How large the responses to reads have been.
     pub response_sizes: ResponseSizeEstimates,
 }
 

@@ -16,6 +16,7 @@ use crate::access::{ConnectionRegistry, PortKind};
 
 /// The first byte of a TLS handshake. No Redis command and no HTTP request begins with this byte.
 pub const TLS_HANDSHAKE_BYTE: u8 = 0x16;
+/// The maximum time for a TLS handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of connections that wait to be accepted. The system may allow fewer
 /// (`net.core.somaxconn`).

@@ -138,6 +138,7 @@ pub struct Metrics {
     pub(crate) corrupt_messages: Counter,
     pub(crate) clocks_corrected: Counter,
     pub(crate) timestamps_ahead: Counter,
+    /// The messages of peers that could not be decoded.
     pub undecodable_messages: Counter,
     pub(crate) cancels: Counter,
     pub(crate) messages_sent: Counter,
@@ -398,6 +399,7 @@ impl Metrics {
         self.rejections.get_or_create(&[("limit", limit.as_str())]).inc();
     }
 
+    /// Counts a message between nodes that was dropped.
     pub fn count_dropped_message(&self, class: &'static str) {
         self.messages_dropped.get_or_create(&[("class", class)]).inc();
     }
