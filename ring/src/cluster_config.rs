@@ -89,7 +89,7 @@ pub struct ConfigVoter {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SiteRemovalHistory {
     /// How many data directories no longer serve reads, because they were lost or their node was removed.
-    /// Siblings that retire together count once, because no key has a replica on two of them.
+    /// Shards of a node that retire together count once, because no key has a replica on two of them.
     pub retired_directories: u64,
     /// The last epoch in which the site was removed from a placement; zero if it never was.
     pub vacated_epoch: RingEpoch,

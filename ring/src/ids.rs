@@ -1,8 +1,8 @@
 //! Newtypes that identify nodes, data directories and ring epochs.
 //!
-//! A *member* of the ring is identified by its name, which is bound to its certificate. [`MemberId`] is a hash
-//! of that name, used in messages and comparisons. A [`NodeUuid`] identifies a data directory, and is part of
-//! every dot (version id). A wiped or cloned directory gets a new one.
+//! A *member* of the ring is identified by its name, which is bound to its certificate. [`MemberId`] is a
+//! hash of that name, used in messages and comparisons. A [`NodeUuid`] identifies a data directory, and is
+//! part of every dot (version id). A wiped or cloned directory gets a new one.
 
 use std::fmt;
 

@@ -78,7 +78,7 @@ pub struct Ring {
     pub(crate) replicas_max: u8,
     /// Hash of the previous ring; zero for the first.
     pub(crate) previous_hash: u128,
-    /// All shards of all nodes, ordered by id. Siblings are adjacent in that order.
+    /// All shards of all nodes, ordered by id. A node's shards are adjacent in that order.
     pub(crate) members: Vec<Member>,
     /// The preference lists of each site, ordered by site name.
     pub(crate) tables: Vec<SitePreferenceLists>,

@@ -1,8 +1,7 @@
 //! Shards: the members that one node contributes to the ring, so that it can use many cores.
 //!
 //! Every node of a ring has the same number of shards, and shard i of each node holds only the i-th part of
-//! the tokens. A preference list therefore never names two shards of one node. Shards of the same node are
-//! called *siblings*.
+//! the tokens. A preference list therefore never names two shards of one node.
 //!
 //! The first shard has the name and the address of its node, so a ring with one shard is a ring of nodes.
 //! Shard 3 of `db1` is the member `db1/3`, and listens three ports higher.

@@ -253,7 +253,7 @@ fn shards_need_partitions_ports_and_room_among_the_members() {
 fn decoder_rejects_partial_nodes_and_lists_of_another_shard() {
     let ring = initial(2, 2).ring;
     let bytes = ring.to_bytes();
-    // Siblings are adjacent, so this replaces the last owner with its sibling.
+    // A node's shards are adjacent, so this replaces the last owner with another shard of its node.
     let mut misplaced = bytes.clone();
     misplaced[bytes.len() - 2] ^= 1;
     assert_eq!(Ring::from_bytes(&misplaced), Err(RingDecodeError::Corrupt));

@@ -410,7 +410,7 @@ fn uses_stored_uuid_after_restart(cluster: &mut TestCluster, key: u32) -> bool {
 }
 
 #[test]
-fn siblings_are_no_witnesses_of_a_data_directory() {
+fn shards_of_a_node_do_not_vouch_for_each_other() {
     let mut cluster = sharded_cluster(3, 2, 2);
     let key = upper_key(&cluster);
     assert!(uses_stored_uuid_after_restart(&mut cluster, key));

@@ -1,7 +1,7 @@
 //! Extends faults to the shards of a node, and routes requests to the shard of their key.
 //!
-//! Siblings share a process, a clock and a network interface, so crashes, pauses, clock jumps and cuts always
-//! strike all of them. Each shard has its own directory, which sometimes fails alone.
+//! A node's shards share a process, a clock and a network interface, so crashes, pauses, clock jumps and cuts
+//! always strike all of them. Each shard has its own directory, which sometimes fails alone.
 
 use std::collections::BTreeSet;
 
@@ -46,7 +46,7 @@ impl World {
         vec![self.any_shard_of(node)]
     }
 
-    /// Returns all links between the nodes that these links connect. Links between siblings never fail.
+    /// Returns all links between the nodes that these links connect. Links within a node never fail.
     pub(super) fn links_of_whole_nodes(
         &self,
         links: &[(usize, usize)],

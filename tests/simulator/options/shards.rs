@@ -44,7 +44,7 @@ impl Options {
         }
         let running = if self.sites.is_on() { 2 } else { *rng.pick(&[2, 2, 4]) };
         if !self.sites.is_on() {
-            // Three nodes have no fallback, but only with an odd number can siblings complete a majority.
+            // Three nodes have no fallback, but only with an odd number can its shards complete a majority.
             let needs_four = self.classes.stranded_retries || self.sloppy && rng.chance(800_000);
             self.nodes = self.nodes.min(if needs_four { 4 } else { 3 });
             self.spare = self.spare.min(3_usize.saturating_sub(self.nodes).max(1));
@@ -122,7 +122,7 @@ impl Options {
         process % self.node_count()
     }
 
-    /// Returns a process and its siblings, in the order of their shards.
+    /// Returns all processes of a process's node, in the order of their shards.
     pub fn shards_of(&self, process: usize) -> impl Iterator<Item = usize> + Clone + use<> {
         (self.node_of(process)..self.process_count()).step_by(self.node_count())
     }

@@ -66,10 +66,10 @@ fn check_whole_nodes(config: &ClusterConfig) -> Result<(), String> {
     }
     let members = || config.old_ring.iter().chain([ring]).flat_map(Ring::members);
     let (dead, alive): (Vec<_>, Vec<_>) = members().partition(|it| config.dead.contains(&it.id));
-    let has_dead_sibling =
+    let has_dead_shard =
         |member: &&Member| dead.iter().any(|it| node_and_shard(it).0 == node_and_shard(member).0);
-    match alive.into_iter().find(has_dead_sibling) {
-        Some(member) => Err(format!("declares a sibling of {} dead", member.name)),
+    match alive.into_iter().find(has_dead_shard) {
+        Some(member) => Err(format!("declares another shard of {} dead", member.name)),
         None => Ok(()),
     }
 }

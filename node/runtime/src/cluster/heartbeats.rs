@@ -389,7 +389,7 @@ impl Heartbeats {
     }
 
     fn on_neighbour_lost(&mut self, me: MemberId, gossip: &Gossip, is_large: bool) {
-        // A network partition never separates siblings.
+        // A network partition never separates the shards of a node.
         let is_remote = |node: MemberId| !node.shares_node_with(me);
         let neighbours =
             self.peers.iter().filter(|(node, _)| gossip.is_neighbour(**node) && is_remote(**node));

@@ -241,8 +241,8 @@ impl Cluster {
     }
 
     /// Returns the key's fallbacks in all sites, and its owners, which may have been fallbacks in an earlier
-    /// ring. So may their siblings, if that ring had another number of shards. Omits the members that were
-    /// declared dead.
+    /// ring. So may the other shards of their nodes, if that ring had another number of shards. Omits the
+    /// members that were declared dead.
     pub fn possible_hint_holders(&self, record_key: &RecordKey) -> Vec<MemberId> {
         let mut nodes = self.fallbacks_in_sites(record_key, |_| true);
         nodes.extend(self.owners_in_both_rings(record_key));

@@ -531,8 +531,8 @@ impl Cluster {
             let since = LastSeen::now(self.now.mono);
             changed |= self.apply_node_removal(out, member.clone(), version, since);
             // The node's shards outside the ring have died with it.
-            let siblings = self.pending_shards_of(member.id).filter(|it| it.member.id != member.id);
-            for PendingMember { member, version, .. } in siblings.cloned().collect::<Vec<_>>() {
+            let others = self.pending_shards_of(member.id).filter(|it| it.member.id != member.id);
+            for PendingMember { member, version, .. } in others.cloned().collect::<Vec<_>>() {
                 changed |= self.apply_node_removal(out, member, version.saturating_add(1), since);
             }
         }

@@ -5,7 +5,7 @@
 //! few seconds, early enough that the time never reaches it.
 //!
 //! The shards of a node share a clock, which must count once however many of them run. So a sample from any
-//! shard is recorded under the id of the first, and samples from siblings are ignored.
+//! shard is recorded under the id of the first, and samples from its own node are ignored.
 
 use quorate_model::storage::{Command, Table};
 use quorate_ring::{MemberId, Shard};
