@@ -47,9 +47,6 @@ use quorate_runtime::{
 use quorate_wire::{ErrorBody, ErrorCode, Response, RingStatus};
 
 use self::paxos_driver::PaxosDriver;
-use crate::data_directory::{
-    directory_state::DirectoryTrustState, gc_epochs::mark_left_ring_if_leaving,
-};
 
 /// This node's part in choosing and storing the next configuration.
 #[derive(Debug)]
@@ -69,6 +66,19 @@ pub(crate) struct PendingOperatorProposal {
     pub(crate) origin: Origin,
     /// The configuration to propose next for the same request, once the open proposal is chosen.
     pub(crate) follow_up: Option<ClusterConfig>,
+}
+
+/// How many voters of a configuration are up and may vote, and how many there are.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LiveVoterCount {
+    pub(crate) up: usize,
+    pub(crate) all: usize,
+}
+
+impl LiveVoterCount {
+    pub(crate) const fn is_majority(self) -> bool {
+        2 * self.up > self.all
+    }
 }
 
 impl ConfigAgreement {
@@ -133,7 +143,6 @@ impl ConfigAgreement {
     pub(crate) fn on_prepare_or_accept(
         &mut self,
         cx: &mut Cx<'_>,
-        directory: &DirectoryTrustState,
         from: MemberId,
         epoch: RingEpoch,
         ballot: Ballot,
@@ -141,7 +150,7 @@ impl ConfigAgreement {
     ) {
         if epoch <= cx.cluster.config.epoch {
             cx.send_config(from);
-        } else if may_vote(cx, directory, epoch) {
+        } else if may_vote(cx, epoch) {
             self.voting.yield_to_rival_proposer(cx, from);
             if value.as_ref().is_none_or(|next| is_valid_next_config(cx, epoch, next)) {
                 self.voting.vote(cx, from, epoch, ballot, value);
@@ -149,41 +158,28 @@ impl ConfigAgreement {
         }
     }
 
-    /// Counts a vote, and announces the configuration once it is chosen.
+    /// Counts a vote. Once a configuration is chosen, announces and returns it.
     pub(crate) fn on_vote(
         &mut self,
         cx: &mut Cx<'_>,
-        directory: &mut DirectoryTrustState,
         from: MemberId,
         epoch: RingEpoch,
         ballot: Ballot,
         vote: Vote,
-    ) {
-        if let Some(value) = self.voting.on_vote(cx, from, epoch, ballot, vote)
-            && let Some(config) = decode_chosen_config(cx, &value)
-        {
-            broadcast_chosen_config(cx, &config);
-            self.persist_chosen_config(cx, directory, config);
-        }
-    }
-
-    pub(crate) fn decode_and_persist_config(
-        &self,
-        cx: &mut Cx<'_>,
-        directory: &mut DirectoryTrustState,
-        bytes: &Bytes,
-    ) {
-        if let Some(config) = decode_chosen_config(cx, bytes) {
-            self.persist_chosen_config(cx, directory, config);
-        }
+    ) -> Option<ClusterConfig> {
+        let value = self.voting.on_vote(cx, from, epoch, ballot, vote)?;
+        let config = decode_chosen_config(cx, &value)?;
+        broadcast_chosen_config(cx, &config);
+        Some(config)
     }
 
     /// Writes a configuration that Paxos has chosen to disk. The node adopts it once the write is durable.
+    /// `consequences` returns the other changes of the node's state that the configuration causes.
     pub(crate) fn persist_chosen_config(
         &self,
         cx: &mut Cx<'_>,
-        directory: &mut DirectoryTrustState,
         config: ClusterConfig,
+        consequences: impl FnOnce(&mut Cx<'_>, &ClusterConfig) -> Vec<Write>,
     ) {
         let ours = &cx.cluster.config;
         let latest = cx.out.config_being_stored().unwrap_or(ours);
@@ -224,20 +220,18 @@ impl ConfigAgreement {
             // A node that is behind may already have confirmed a later version.
             writes.extend(store_data_dir_version(config.version.max(self.directory_version)));
         }
-        writes.extend(mark_left_ring_if_leaving(cx, &config));
-        writes.extend(directory.writes_for_member_suspension(cx, &config));
+        writes.extend(consequences(cx, &config));
         let adopt = AfterPersistAction::AdoptConfig(Arc::new(config));
         cx.out.persist_node_state(writes, adopt);
     }
 
-    /// Adopts a configuration without a vote, after a majority has been permanently lost.
+    /// Returns the configuration to persist without a vote, after a majority has been permanently lost.
     pub(crate) fn force_config_without_vote(
         &mut self,
         cx: &mut Cx<'_>,
-        directory: &mut DirectoryTrustState,
         origin: Origin,
         mut config: ClusterConfig,
-    ) {
+    ) -> ClusterConfig {
         // Keep the accepted value's access revocations: the lost majority may have chosen that value.
         if let Some(value) = self.voting.accepted_value()
             && let Ok(accepted) = ClusterConfig::from_bytes(value)
@@ -247,7 +241,7 @@ impl ConfigAgreement {
         }
         cx.out.emit_event(Event::RingForced { note: config.note.clone() });
         self.forced_by = Some(origin);
-        self.persist_chosen_config(cx, directory, config);
+        config
     }
 
     /// Advances to the next epoch, and responds to the requests that waited for the adopted configuration.
@@ -331,13 +325,12 @@ impl ConfigAgreement {
     }
 }
 
-fn may_vote(cx: &Cx<'_>, directory: &DirectoryTrustState, epoch: RingEpoch) -> bool {
+fn may_vote(cx: &Cx<'_>, epoch: RingEpoch) -> bool {
     let identity = cx.replica.data_dir_identity();
     let config = &cx.cluster.config;
     let alone = config.voters.len() == 1;
     epoch.get() == config.epoch.get() + 1
-        && directory.is_accepted_by_members()
-        && !cx.must_rebuild_local_data()
+        && cx.copies().may_vote_on_config()
         && (alone || config.may_vote_on_next_config(cx.cluster.me, identity.uuid))
 }
 
@@ -362,7 +355,7 @@ fn broadcast_chosen_config(cx: &mut Cx<'_>, config: &ClusterConfig) {
 }
 
 /// Decodes a configuration that the members have chosen. If that fails, the node stops.
-fn decode_chosen_config(cx: &mut Cx<'_>, bytes: &[u8]) -> Option<ClusterConfig> {
+pub(crate) fn decode_chosen_config(cx: &mut Cx<'_>, bytes: &[u8]) -> Option<ClusterConfig> {
     ClusterConfig::from_bytes(bytes).map_err(|error| halt_on_unreadable_config(cx, &error)).ok()
 }
 

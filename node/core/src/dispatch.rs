@@ -3,8 +3,6 @@
 //! The bucket's mode selects the protocol of a read or write: Dynamo's quorums, or Paxos (`strong`). Changes
 //! to the ring or to bucket definitions go to `ring_changes` and `agreement` instead.
 
-pub(crate) mod read;
-
 use bytes::Bytes;
 use quorate_dynamo::{
     interface::validate::{
@@ -31,7 +29,7 @@ use crate::{
     admin::{explain_key::ExplainOp, maintenance, status},
     feeds::{long_poll::LongPollOp, page_coordinator::FeedPageOp},
     queries::{key_listing::ListingOp, query::QueryOp, swept_get::SweptGetOp},
-    strong, write_batch,
+    read, strong, write_batch,
 };
 
 /// Applies admission control. Returns the request's bytes for the memory limit, or the limit it exceeds.

@@ -11,15 +11,15 @@
 //! | module | feature |
 //! |---|---|
 //! | `agreement` | agreement on the cluster configuration, by Paxos (Lamport, 1998) |
-//! | `ring_changes` | joins, leaves and rebuilds: planning them, and moving the data |
+//! | `ring_changes` | joins and leaves: planning them, and moving the data |
 //! | `strong` | linearizable keys, each with a Paxos of its own (Rystsov, 2018) |
 //! | `queries` | listings, range queries and secondary indexes |
 //! | `feeds` | change feeds, and waiting for a change |
+//! | `page_server` | the replica's side of queries, feeds and transfers |
 //! | `write_batch` | batches of new keys, for bulk loads |
 //! | `expiry` | removal of expired values, and the schedule of other cleanup |
 //! | `gc` | garbage collection of tombstones |
-//! | `data_directory` | detection of a data directory that was lost, copied or rolled back |
-//! | `corrupt_record_recovery` | recovery of an unreadable record from the other replicas |
+//! | `recovery` | lost, outdated and corrupt copies: detecting them, and fetching them again |
 //! | `admin` | status, verification and other requests of operators |
 //!
 //! # Invariants
@@ -39,14 +39,15 @@
 
 mod admin;
 mod agreement;
-mod corrupt_record_recovery;
-mod data_directory;
 mod dispatch;
 mod expiry;
 mod feeds;
 mod gc;
 pub mod node;
+mod page_server;
 mod queries;
+mod read;
+mod recovery;
 mod ring_changes;
 mod strong;
 #[cfg(test)]

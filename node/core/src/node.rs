@@ -47,7 +47,9 @@ use quorate_runtime::{
 };
 use quorate_wire::{ErrorBody, ErrorCode, NodeCondition, Request, Response};
 
-use crate::node::components::Components;
+use crate::{
+    agreement::decode_chosen_config, node::components::Components, recovery::state::Recovery,
+};
 
 pub use crate::node::state_view::StateView;
 pub use quorate_model::storage::cluster_state::{META_CONFIG_KEY, StoredClusterState};
@@ -76,6 +78,7 @@ impl Node {
     /// If the stored catalogue cannot be read.
     pub fn new(options: Options, now: ClockReading) -> Result<Self, CatalogueDecodeError> {
         let mut shared = SharedState::new(&options, now)?;
+        Recovery::relist_copies(&mut shared.cx());
         for state in &options.stored_ring.unreadable {
             shared.out.emit_event(Event::UnreadableMetadata(state));
         }
@@ -84,13 +87,13 @@ impl Node {
         shared.replica.set_merkle_tree_depth(shared.cluster.merkle_tree_depth());
         components.derived_tables().configure(&shared.cx());
         if let Some(why) = unfinished {
-            components.directory.resume_quarantine(&mut shared.cx(), why);
+            components.recovery.resume_quarantine(&mut shared.cx(), why);
         }
         shared
             .cluster
             .admit_nodes_with_staged_join(&mut shared.out, components.staging.staged_changes());
         shared.cluster.connect_to_members(&mut shared.out);
-        components.directory.update_registration_state(&mut shared.cx());
+        components.recovery.update_registration_state(&mut shared.cx());
         shared.cx().renew_timestamp_lease();
         components.drain_queues(&mut shared);
         Ok(Self { shared, components })
@@ -268,10 +271,7 @@ impl Node {
     /// the completion of the first scan, and of any that may have met a new gap. The node refills the gaps
     /// from other replicas, and then deletes their markers.
     pub fn handle_lost_token_ranges(&mut self, gaps: Vec<LostTokenRange>) {
-        // The store does not record which of the gaps of earlier processes were inherited.
-        if !std::mem::replace(&mut self.components.knows_stored_gaps, true) {
-            self.shared.replica.unindexed_gaps.extend(&gaps);
-        }
+        Recovery::on_gaps_listed(&mut self.shared.cx(), &gaps);
         self.components.record_lost_ranges(&mut self.shared, gaps);
     }
 
@@ -287,13 +287,13 @@ impl Node {
 
     /// Lets a new cluster form without a response from the initial member `node`. Call it at startup.
     pub fn bootstrap_without(&mut self, node: MemberId) {
-        self.components.directory.bootstrap_without(&self.shared.cluster, node);
+        self.components.recovery.bootstrap_without(&self.shared.cluster, node);
     }
 
     /// True while the cluster cannot form, because an initial member has not responded to this node.
     #[must_use]
     pub fn awaits_initial_members(&self) -> bool {
-        self.components.directory.awaits_initial_members(&self.shared.cluster)
+        self.components.recovery.awaits_initial_members(&self.shared.cluster)
     }
 
     /// Sets this node's own address and the known nodes outside the ring. Call it at startup.
@@ -301,7 +301,7 @@ impl Node {
         let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.add_known_members(out, known);
         if let Some(incarnations) = &known.incarnations {
-            self.components.directory.restore_peer_incarnations(incarnations);
+            self.components.recovery.restore_peer_incarnations(incarnations);
         }
         self.components.drain_queues(&mut self.shared);
         let SharedState { cluster, out, .. } = &mut self.shared;
@@ -325,11 +325,8 @@ impl Node {
             return;
         }
         cluster.merge_members(out, &response.members);
-        self.components.agreement.decode_and_persist_config(
-            &mut self.shared.cx(),
-            &mut self.components.directory,
-            &response.config,
-        );
+        let chosen = decode_chosen_config(&mut self.shared.cx(), &response.config);
+        self.components.persist_config(&mut self.shared.cx(), chosen);
         self.components.drain_queues(&mut self.shared);
     }
 
@@ -353,7 +350,7 @@ impl Node {
         member: &Member,
     ) -> Result<JoinResponse, ErrorBody> {
         self.shared.set_time(now);
-        if !self.components.directory.needs_member_to_form(&self.shared.cx(), member.id) {
+        if !self.components.recovery.needs_member_to_form(&self.shared.cx(), member.id) {
             self.check_ready_for_joiners()?;
         }
         let response = self.shared.cluster.on_join_request(&mut self.shared.out, member)?;

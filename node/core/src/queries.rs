@@ -1,5 +1,5 @@
-//! Listings, queries and secondary indexes. All are range reads: replicas serve pages, and a coordinator
-//! merges them.
+//! Listings, queries and secondary indexes. All are range reads: replicas serve pages (`page_server`), and a
+//! coordinator merges them.
 //!
 //! A coordinator sends [`ReadRange`](quorate_runtime::message::range_read::ReadRange) to some nodes. Each
 //! replies with its first *rows* of the range, and the key at which it stopped. The coordinator uses the rows
@@ -12,9 +12,6 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `page_server.rs` | serves the pages of all kinds: duplicates, backpressure, the epoch fence |
-//! | `local_page_read.rs` | fills one page from the store |
-//! | `scan_rules.rs` | for each kind: what is scanned, when a read is rejected, and what a row contains |
 //! | `merge_pages.rs` | aligns the pages of several nodes, and compares their copies |
 //! | `cursor.rs` | the envelope of the cursors that clients get |
 //! | `key_listing.rs` | the coordinator of a listing of keys, with or without values |
@@ -23,19 +20,13 @@
 //! | `query_plan.rs` | checks a query, and turns its range and cursor into store keys |
 //! | `query.rs` | the coordinator of a query |
 //! | `indexes.rs` | this node's part of each secondary index |
-//!
-//! To add a kind of range read, add a variant to `RangeReadPurpose`, and its arms in `scan_rules.rs`.
 
 pub(crate) mod cursor;
 pub(crate) mod indexes;
 pub(crate) mod key_listing;
-mod local_page_read;
 pub(crate) mod merge_pages;
-pub(crate) mod page_server;
 pub(crate) mod query;
 mod query_plan;
-pub(crate) mod scan_rules;
-mod size_sampler;
 mod sweep;
 pub(crate) mod swept_get;
 

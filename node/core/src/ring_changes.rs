@@ -1,4 +1,4 @@
-//! Ring changes: joins, leaves, changes of weight, and the rebuild of a node that has lost its data.
+//! Ring changes: joins, leaves and changes of weight.
 //!
 //! 1. An operator stages changes, and reviews their plan (`commands`, `staging`, `planner`, `plan_reply`,
 //!    `status`).

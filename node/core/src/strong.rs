@@ -23,10 +23,9 @@
 //! | `versions/version_set/delta.rs` | what an `Accept` leaves out, and how an acceptor restores it |
 //! | `storage/format/strong.rs` | the state and the vote on disk |
 //! | `strong/read.rs` | reads, which repair or propose when the owners differ |
-//! | `strong/corruption_recovery.rs` | replaces a corrupt record |
+//! | `recovery/corrupt_strong_keys.rs` | replaces a corrupt record |
 
 pub(crate) mod acceptor;
-pub(crate) mod corruption_recovery;
 pub(crate) mod propose;
 pub(crate) mod read;
 pub(crate) mod start_request;
@@ -58,7 +57,7 @@ pub(crate) fn paxos_quorum(cx: &Cx<'_>, record_key: &RecordKey) -> Quorum {
 }
 
 /// Returns the resend timer for a Paxos request to these acceptors.
-fn resend_timer(
+pub(crate) fn resend_timer(
     cx: &Cx<'_>,
     acceptors: impl Iterator<Item = MemberId>,
     record_bytes: usize,

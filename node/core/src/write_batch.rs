@@ -376,7 +376,7 @@ impl WriteBatchOp {
         self.open_jobs -= 1;
         // If the disk rejects a version that exists already, other replicas may still store it.
         entry.is_skipped = entry.record.is_empty();
-        if matches!(done, JobResult::Stored { .. }) && cx.local_copies_count_for_quorum() {
+        if matches!(done, JobResult::Stored { .. }) && cx.copies().may_acknowledge() {
             entry.acks.push(cx.cluster.me);
         }
     }

@@ -201,7 +201,7 @@ impl ReadOp {
             }
             // The cluster has not accepted this node's data directory yet, so ignore the local record.
             // It may hold a deleted value whose tombstone the other replicas have purged.
-            JobResult::Read(_) if !cx.local_copies_count_for_quorum() => {
+            JobResult::Read(_) if !cx.copies().may_acknowledge() => {
                 self.on_response(cx, me, FetchResult::Failed)
             }
             JobResult::Read(local) => {

@@ -5,4 +5,5 @@
 //! context, and [`client_version`] converts the stored versions for the response.
 
 pub mod client_version;
+pub mod timestamp_and_expiry;
 pub mod validate;

@@ -23,7 +23,6 @@ mod pre_read_phase;
 mod replicate;
 mod response;
 pub mod start;
-pub mod timestamp_and_expiry;
 
 use bytes::Bytes;
 use quorate_model::storage::RecordKey;

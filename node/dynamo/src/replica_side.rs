@@ -80,7 +80,7 @@ pub fn send_write_ack(
     let message = match done {
         // The cluster has not accepted this node's data directory yet, so its copies must not count
         // towards a quorum. A rejection makes the coordinator retry.
-        JobResult::Stored { .. } if !cx.local_copies_count_for_quorum() => {
+        JobResult::Stored { .. } if !cx.copies().may_acknowledge() => {
             write_ack_message(id, WriteAck::Overloaded(Limit::Unregistered))
         }
         JobResult::Stored { durable: true } => write_ack_message(id, WriteAck::Durable),
@@ -124,7 +124,7 @@ pub fn send_whole_record(
     done: &JobResult,
 ) {
     // A record in a directory that is not accepted, or on a former owner, may hold a deleted value.
-    let is_current = cx.local_copies_count_for_quorum() && cx.cluster.is_owned_here(record_key);
+    let is_current = cx.copies().may_acknowledge() && cx.cluster.is_owned_here(record_key);
     let latest = if let JobResult::Read(LocalRecord::Present(stored)) = done
         && is_current
     {

@@ -11,15 +11,10 @@ use quorate_gossip::{Gossip, Instant, MemberState, Message as GossipMessage};
 use quorate_model::{
     gc_epoch::GcEpoch,
     limits::Limits,
-    storage::{
-        BucketId, RecordKey,
-        data_dir_identity::{Identity, process_state::ProcessLifecycleState},
-        lost_range::LostTokenRange,
-        merkle_trie::MerkleDepth,
-    },
+    storage::{BucketId, RecordKey, merkle_trie::MerkleDepth},
     versions::ContextMacKey,
 };
-use quorate_ring::{ClusterConfig, ClusterVersion, Member, MemberId, NodeUuid, Phase, Ring, Token};
+use quorate_ring::{ClusterConfig, ClusterVersion, Member, MemberId, Phase, Ring, Token};
 use quorate_wire::{
     Cause, ConditionKind, ErrorBody, ErrorCode, Limit, NodeCondition,
     by_node::{into_node_names, node_of},
@@ -138,8 +133,6 @@ pub struct Cluster {
     pub host_status: HostStatus,
     /// The observations from which each node's health conditions are derived.
     pub health: HealthObservations,
-    /// The key ranges in which the store may lack records because it dropped corrupt blocks. Sorted.
-    pub gaps: Vec<LostTokenRange>,
 }
 
 impl Cluster {
@@ -195,7 +188,6 @@ impl Cluster {
             stopping_since: None,
             host_status: HostStatus::default(),
             health: HealthObservations::default(),
-            gaps: Vec::new(),
         };
         cluster.update_remote_site_members();
         Ok(cluster)
@@ -338,37 +330,6 @@ impl Cluster {
     /// True while the process shuts down, or an operator drains the node.
     pub fn is_draining(&self) -> bool {
         self.stopping_since.or(self.drained_since).is_some()
-    }
-
-    /// True if this node's copies of records may count towards a quorum in state `lifecycle`.
-    ///
-    /// The copies do not count until the other members have verified that the data directory is up to date.
-    /// In a rebuild, they count only once the members have declared the old directory lost. Records merged
-    /// before that declaration are quarantined.
-    pub fn may_count_for_quorum(&self, lifecycle: ProcessLifecycleState) -> bool {
-        match lifecycle {
-            ProcessLifecycleState::Serving
-            | ProcessLifecycleState::ServingSite
-            | ProcessLifecycleState::Isolated => true,
-            ProcessLifecycleState::Unregistered | ProcessLifecycleState::Quarantining => false,
-            ProcessLifecycleState::Rebuilding => {
-                let directory = self.config.voter_data_dir_id(self.me);
-                directory.is_none_or(|directory| directory == NodeUuid::NONE)
-            }
-        }
-    }
-
-    /// True if this node's data directory may lack records that the node has acknowledged.
-    pub fn must_rebuild_local_data(&self, identity: &Identity) -> bool {
-        match self.config.voter_data_dir_id(self.me) {
-            // A node that is joining the ring fetches all its records anyway, so earlier losses do
-            // not matter.
-            None if self.config.paxos_acceptor_data_dir_id(self.me) == Some(identity.uuid) => false,
-            // This is the only member, so no other node has records that it lacks.
-            Some(_) if self.config.voters.len() == 1 => false,
-            Some(directory) if directory != NodeUuid::ANY => directory != identity.uuid,
-            Some(_) | None => identity.rebuilding,
-        }
     }
 
     /// Records whether another node is draining.

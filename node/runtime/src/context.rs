@@ -13,10 +13,7 @@ use quorate_model::{
     gc_epoch::GcEpoch,
     limits::Limits,
     quorum::Nodes,
-    storage::{
-        RecordKey, data_dir_identity::process_state::ProcessLifecycleState,
-        gc_epochs::slot_of_token, lost_range::is_in_lost_range, secondary_index::IndexRules,
-    },
+    storage::{RecordKey, gc_epochs::slot_of_token, secondary_index::IndexRules},
     versions::{HlcTimestamp, VersionSet, strong::Round},
 };
 use quorate_ring::{MemberId, NodeUuid, Token};
@@ -41,6 +38,7 @@ use crate::{
         outbox::Outbox,
         request_tracking::timeline::CallKind,
     },
+    local_copies::LocalCopies,
     long_poll_permits::LongPollReadPermits,
     message::{Message, RpcId, TrafficClass, gc::GcMessage, ring_change::RingMessage},
     operation_inputs::{Input, OperationFlags, StepOutcome},
@@ -356,7 +354,7 @@ impl Cx<'_> {
         }
         let location = location.into();
         let record_key = &location.key;
-        if self.replica.is_quarantining_records() {
+        if !self.copies().may_store() {
             return self.replica.reject_job_over_limit(caller, location, Limit::Quarantining);
         }
         // Bucket ids are never reused. A late write must not bring a dropped bucket back.
@@ -420,28 +418,18 @@ impl Cx<'_> {
         );
     }
 
-    /// Whether copies on this node may count towards a quorum.
-    pub fn local_copies_count_for_quorum(&self) -> bool {
-        self.cluster.may_count_for_quorum(self.replica.lifecycle())
+    /// Returns the state of this node's copies, which decides whether they may count.
+    pub const fn copies(&self) -> &LocalCopies {
+        self.replica.copies()
     }
 
-    /// Whether this node may act as a Paxos acceptor for a strongly consistent key: the cluster
-    /// configuration lists its current data directory, and that directory has lost no data.
+    /// Whether this node owns a strongly consistent key, and may act as a Paxos acceptor for it.
     pub fn may_vote_in_paxos(&self, record_key: &RecordKey) -> bool {
-        let directory = self.cluster.config.paxos_acceptor_data_dir_id(self.cluster.me);
-        let is_local = || {
-            !self
-                .cluster
-                .owners_in_both_rings(record_key)
-                .into_iter()
-                .any(|node| self.cluster.is_in_remote_site(node))
+        let is_in_one_site = || {
+            let mut owners = self.cluster.owners_in_both_rings(record_key).into_iter();
+            !owners.any(|node| self.cluster.is_in_remote_site(node))
         };
-        let lifecycle = self.replica.lifecycle();
-        (lifecycle == ProcessLifecycleState::Serving
-            || (lifecycle == ProcessLifecycleState::ServingSite && is_local()))
-            && directory == Some(self.replica.data_dir_identity().uuid)
-            && self.cluster.is_owned_here(record_key)
-            && !is_in_lost_range(&self.replica.non_voting_gaps, record_key.bucket, record_key.token)
+        self.copies().may_vote(record_key, is_in_one_site) && self.cluster.is_owned_here(record_key)
     }
 
     /// True if this Paxos round is still valid for the key: no ring change has ended it.
@@ -470,11 +458,6 @@ impl Cx<'_> {
             }
         };
         accepted && self.may_vote_in_paxos(record_key)
-    }
-
-    /// True if this data directory may lack records that its node has acknowledged.
-    pub fn must_rebuild_local_data(&self) -> bool {
-        self.cluster.must_rebuild_local_data(self.replica.data_dir_identity())
     }
 
     /// The job that moves a record into the quarantine, where only operators see it.

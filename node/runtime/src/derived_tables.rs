@@ -254,7 +254,7 @@ fn run_maintenance_step(
     began: Instant,
 ) -> Option<MaintenanceTask> {
     // Go idle: the end of the quarantine invalidates the table, which schedules it again.
-    if cx.replica.is_quarantining_records() {
+    if !cx.copies().may_store() {
         return None;
     }
     let now = cx.now.mono;

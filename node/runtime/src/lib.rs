@@ -4,6 +4,7 @@
 //!
 //! - the [`cluster`]: the ring, the buckets, and which members are reachable;
 //! - the local [`replica`], which runs the jobs on each record one at a time;
+//! - the state of the [`local_copies`], which decides whether they may count;
 //! - the outbox, which queues each [`effect`]: a [`message`] to a peer, a response or a store command.
 //!
 //! A request in progress is an operation in the [`operation_table`]. The other modules are building blocks
@@ -15,6 +16,7 @@ pub mod context;
 pub mod derived_tables;
 pub mod effect;
 pub mod fixtures;
+pub mod local_copies;
 pub(crate) mod long_poll_permits;
 pub mod message;
 mod operation_inputs;

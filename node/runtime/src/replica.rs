@@ -53,7 +53,7 @@ use quorate_model::{
     limits::Limits,
     storage::{
         Command, IoId, RecordKey, UnreadableError,
-        data_dir_identity::{Identity, process_state::ProcessLifecycleState},
+        data_dir_identity::Identity,
         gc_epochs::{GcEpochs, slot_of_token},
         lost_range::LostTokenRange,
         merkle_trie::MerkleDepth,
@@ -78,6 +78,7 @@ use self::{
     local_record::encode_as_local_record,
     merkle_hash::RecordHasher,
 };
+use crate::local_copies::LocalCopies;
 
 pub use self::{
     cache::HASH_TABLE_SLOT_BYTES,
@@ -96,18 +97,15 @@ pub use self::{
 
 /// The keys that have jobs in progress, the cache of records, and the index of hints.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Replica {
     identity: Identity,
     dot_allocator: DotAllocator,
     /// The GC epoch of each slot. Incoming records with a lower value are rejected, because they could bring
     /// back deleted data.
     pub gc_epochs: GcEpochs,
-    lifecycle: ProcessLifecycleState,
+    copies: LocalCopies,
     /// How many records this process has quarantined: set aside, because they may hold deleted data.
     quarantined_count: u64,
-    /// True if this node's data counts towards read quorums.
-    counts_for_reads: bool,
     /// Number of writes sent to the store so far.
     write_count: u64,
     /// True while the store persists a new reservation of actor epochs.
@@ -150,11 +148,6 @@ pub struct Replica {
     corruption_reports: VecDeque<Corruption>,
     findings: VecDeque<(RecordKey, Finding)>,
     corruptions: CorruptionTracker,
-    /// The token ranges lost to corruption whose recovery is unconfirmed. A strong key's record there may be
-    /// an outdated copy from a transfer, so this node must not vote on it.
-    pub non_voting_gaps: Vec<LostTokenRange>,
-    /// The gaps that this node may have inherited. Its indexes lack the entries of their records.
-    pub unindexed_gaps: Vec<LostTokenRange>,
     changes: VecDeque<CompletedRecordWrite>,
 }
 
@@ -176,9 +169,8 @@ impl Replica {
             ),
             identity,
             gc_epochs,
-            lifecycle: ProcessLifecycleState::Unregistered,
+            copies: LocalCopies::default(),
             quarantined_count: 0,
-            counts_for_reads: false,
             write_count: 0,
             is_extending_lease: false,
             is_disk_full: false,
@@ -205,8 +197,6 @@ impl Replica {
             corruption_reports: VecDeque::new(),
             findings: VecDeque::new(),
             corruptions: CorruptionTracker::new(limits.corrupt_records_max),
-            non_voting_gaps: Vec::new(),
-            unindexed_gaps: Vec::new(),
             changes: VecDeque::new(),
         }
     }
@@ -228,25 +218,19 @@ impl Replica {
         self.gc_epochs.epoch_for_reads(slot_of_token(token))
     }
 
-    /// Returns how far this process may act for its node.
-    pub const fn lifecycle(&self) -> ProcessLifecycleState {
-        self.lifecycle
+    /// Returns the state of this node's copies, which decides whether they may count.
+    pub const fn copies(&self) -> &LocalCopies {
+        &self.copies
     }
 
-    /// True while the node sets all its records aside (quarantines them), because they may hold deleted
-    /// data. It reads and merges no records meanwhile.
-    pub const fn is_quarantining_records(&self) -> bool {
-        matches!(self.lifecycle, ProcessLifecycleState::Quarantining)
+    /// Lends that state for a [transition](crate::local_copies::transitions). Only recovery may call this.
+    pub const fn copies_mut(&mut self) -> &mut LocalCopies {
+        &mut self.copies
     }
 
     /// How many records this process has quarantined: set aside, because they may hold deleted data.
     pub const fn quarantined_count(&self) -> u64 {
         self.quarantined_count
-    }
-
-    /// True if this node's data counts towards read quorums.
-    pub const fn counts_for_read_quorum(&self) -> bool {
-        self.counts_for_reads
     }
 
     /// Takes the oldest result of a job, with its recipient and the record that it concerns.
@@ -275,14 +259,9 @@ impl Replica {
         self.corruptions.on_lost_range_recovered(gap)
     }
 
-    /// Sets the lost token ranges in which writes no longer wait for recovery. They must have no strong keys.
-    pub fn set_unrecoverable_ranges(&mut self, gaps: Vec<LostTokenRange>) {
-        self.corruptions.unrecoverable = gaps;
-    }
-
     /// True if the key is unreadable or suspect, and no other replica can restore it.
     pub fn is_key_unrecoverable(&self, key: &RecordKey) -> bool {
-        self.corruptions.is_unrecoverable(key) && self.corruption_id(key).is_some()
+        self.copies.may_skip_recovery(key) && self.corruption_id(key).is_some()
     }
 
     /// Stops tracking corruption of the keys that this node no longer owns.
@@ -333,6 +312,19 @@ impl Replica {
         !self.active_keys.contains_key(&location)
             && !matches!(self.cache.peek(&location), Some(LocalRecord::Present(_)))
             && self.corruptions.corruption_id_at(&location).is_none()
+    }
+
+    /// True if the store certainly lacks the key, according to a range tracker. The result is valid only
+    /// until the next job runs. Keys must be checked in ascending order.
+    pub fn is_certainly_absent(
+        &mut self,
+        tracker: &RangeWriteTracker,
+        key: &RecordKey,
+        store_key: &Bytes,
+    ) -> bool {
+        // Scans do not report records lost to corruption, so keys in a gap need a point read.
+        self.range_trackers.is_unseen(tracker, store_key)
+            && self.copies.gaps_in(None, &(key.token..=key.token)).next().is_none()
     }
 
     /// Caches a key's absence, just proved by a range tracker, so that its next write needs no read.

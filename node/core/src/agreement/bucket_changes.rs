@@ -21,14 +21,13 @@ use quorate_wire::{
 };
 
 use super::{
-    ConfigAgreement,
+    ConfigAgreement, LiveVoterCount,
     config_change::{
         ConfigChange, ConfigChangeOp, ConfigChangeReply, catalogue_to_edit, next_epoch,
     },
     finalize_upgrade,
     strong_version_floors::catalogue_for_epoch,
 };
-use crate::ring_changes::reports::LiveVoterCount;
 
 /// Serves a request to list or show buckets, or returns the requested change and its deadline.
 pub(crate) fn on_request(

@@ -11,11 +11,10 @@ use quorate_runtime::context::Cx;
 use quorate_wire::bulk_load::BulkLoadChange;
 
 use super::{
-    ConfigAgreement,
+    ConfigAgreement, LiveVoterCount,
     bucket_changes::config_with_catalogue,
     config_change::{catalogue_to_edit, next_epoch},
 };
-use crate::ring_changes::reports::LiveVoterCount;
 
 /// The leases of the bulk loads in progress.
 #[derive(Debug, Default)]

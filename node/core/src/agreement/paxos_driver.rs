@@ -282,7 +282,7 @@ fn send_ballot(cx: &mut Cx<'_>, proposer: &Proposer) {
 fn votes_needed(cx: &Cx<'_>, voters: usize) -> usize {
     let majority = voters / 2 + 1;
     let is_voter = cx.cluster.config.voter_data_dir_id(cx.cluster.me).is_some();
-    if is_voter && voters != 1 && cx.must_rebuild_local_data() {
+    if is_voter && voters != 1 && cx.copies().must_rebuild() {
         voters - majority + 1
     } else {
         majority

@@ -12,7 +12,7 @@ use quorate_model::{
     storage::{
         BucketId, ScanBounds, Table, Write,
         change_log::{self, LogEntry, LogPosition, TrimPositions, state_digest},
-        lost_range::{LostTokenRange, RecordLossEvent},
+        lost_range::RecordLossEvent,
     },
 };
 use quorate_runtime::{
@@ -128,9 +128,7 @@ impl DerivedTable for FeedLogs {
             }),
             // The node has kept its identity, so consumers still have positions in logs that lack entries.
             // The stored floors do not matter until the gap closes, because every start raises them again.
-            RecordLossEvent::Quarantine
-                if cx.cluster.gaps.contains(&LostTokenRange::WHOLE_STORE) =>
-            {
+            RecordLossEvent::Quarantine if cx.copies().has_lost_commits() => {
                 self.force_consumer_resync(|_| true);
             }
             // The node has no records any more, so each log is complete from its beginning.

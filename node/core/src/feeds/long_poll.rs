@@ -44,8 +44,8 @@ use super::{
     watchers::{RENEWAL_INTERVAL, is_notification},
 };
 use crate::{
-    dispatch::read,
     queries::query::{QueryOp, is_page_underfilled},
+    read,
 };
 
 /// The maximum backoff between two reads. A wait on a page of items also watches items beyond the page, so a

@@ -35,7 +35,7 @@ use super::{
     cursor::{FeedCursor, FeedStage, LogCursor, resync_required_error},
     watchers::is_notification,
 };
-use crate::{dispatch::read, queries::KEYS_PER_PAGE_MAX};
+use crate::{queries::KEYS_PER_PAGE_MAX, read};
 
 /// The maximum number of concurrent reads for one page.
 const CONCURRENT_READS_MAX: usize = 32;

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use litemap::LiteMap;
 use quorate_model::{
     gc_epoch::GcEpoch,
-    storage::{RecordKey, data_dir_identity::process_state::ProcessLifecycleState},
+    storage::RecordKey,
     versions::{VersionSet, digest},
 };
-use quorate_ring::{MemberId, NodeUuid, Phase, RingEpoch};
+use quorate_ring::{MemberId, Phase, RingEpoch};
 use quorate_runtime::{
     context::Cx,
     effect::observability_event::Event,
@@ -323,13 +323,9 @@ fn min_gc_epoch_to_purge(cx: &Cx<'_>, record_key: &RecordKey, version_set: &Vers
 /// Whether this node can take part in garbage collection for an initiator with this ring epoch.
 pub(crate) fn local_gc_readiness(cx: &Cx<'_>, epoch: RingEpoch, clean: bool) -> GcReadiness {
     let config = &cx.cluster.config;
-    let identity = cx.replica.data_dir_identity();
-    let named = config.voters.iter().find(|voter| voter.node == cx.cluster.me);
-    let named =
-        named.is_none_or(|voter| voter.uuid == NodeUuid::new(0) || voter.uuid == identity.uuid);
     if cx.cluster.ring.epoch() != epoch || config.phase != Phase::Stable || !clean {
         GcReadiness::MovingData
-    } else if cx.replica.lifecycle() != ProcessLifecycleState::Serving || !named {
+    } else if !cx.copies().may_collect_garbage() {
         GcReadiness::Rebuilding
     } else if cx.replica.gc_epochs.has_left_ring() {
         GcReadiness::LeftRing

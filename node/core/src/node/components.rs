@@ -20,12 +20,12 @@ use quorate_runtime::{
 
 use crate::{
     agreement::{ConfigAgreement, bulk_load_leases::BulkLoadLeases, epoch_fencing::EpochFencing},
-    corrupt_record_recovery::CorruptionTotals,
-    data_directory::directory_state::DirectoryTrustState,
     expiry::ExpiryScheduler,
     feeds::{log::FeedLogs, watchers::Watchers},
     gc::TombstoneGcInitiator,
-    queries::{indexes::IndexBuildState, page_server::RangeReadServer},
+    page_server::RangeReadServer,
+    queries::indexes::IndexBuildState,
+    recovery::state::Recovery,
     ring_changes::{
         planner::Planner,
         rebalance::Rebalancer,
@@ -63,8 +63,8 @@ pub(crate) struct Components {
     /// Removes expired values, and finds the candidates for tombstone GC.
     pub(crate) expiry: ExpiryScheduler,
     pub(crate) gc: TombstoneGcInitiator,
-    /// The life cycle of the data directory, which the members may reject as outdated.
-    pub(crate) directory: DirectoryTrustState,
+    /// Detects and repairs the loss of this node's copies.
+    pub(crate) recovery: Recovery,
     /// Chooses and stores the next cluster configuration.
     pub(crate) agreement: ConfigAgreement,
     pub(crate) staging: RingChangeStaging,
@@ -76,7 +76,6 @@ pub(crate) struct Components {
     pub(crate) polling: ProgressPoller,
     /// Moves data to its new owners.
     pub(crate) rebalance: Rebalancer,
-    pub(crate) corruption_totals: CorruptionTotals,
     /// A scrub runs before each compaction. This is the number of the scrub request that the latest
     /// compaction waits for; zero if there is none.
     pub(crate) compaction_requested: u64,
@@ -84,8 +83,6 @@ pub(crate) struct Components {
     pub(crate) next_upkeep: Instant,
     /// True once the store has failed.
     pub(crate) store_failed: bool,
-    /// True once the store has reported the gaps that it had at startup.
-    pub(crate) knows_stored_gaps: bool,
 }
 
 impl Components {
@@ -114,7 +111,7 @@ impl Components {
             site_lags: SiteLags::new(stored.site_sync_times.as_ref(), now),
             expiry: ExpiryScheduler::new(stored.due_work_state.as_ref(), now),
             gc: TombstoneGcInitiator::new(now),
-            directory: DirectoryTrustState::new(identity, now),
+            recovery: Recovery::new(identity, now),
             agreement: ConfigAgreement::new(&stored, cluster),
             staging: RingChangeStaging::new(stored.staged, cluster.config.epoch),
             planner: Planner::default(),
@@ -123,11 +120,9 @@ impl Components {
             reports: ProgressReports::new(cluster, rebalance.holds_only_owned_records()),
             polling: ProgressPoller::default(),
             rebalance,
-            corruption_totals: CorruptionTotals::default(),
             compaction_requested: 0,
             next_upkeep: now + HOUSEKEEPING_INTERVAL,
             store_failed: false,
-            knows_stored_gaps: false,
         }
     }
 

@@ -11,7 +11,7 @@ use quorate_runtime::{context::SharedState, effect::observability_event::Event};
 
 use crate::{
     agreement::bucket_changes::notify_ops_of_adopted_config, node::components::Components,
-    ring_changes::status::ring_status,
+    recovery::state::Recovery, ring_changes::status::ring_status,
 };
 
 /// Discards the statistics of those `buckets` that no longer exist. Their ids decide, because this node may
@@ -37,6 +37,7 @@ impl Components {
         let buckets = shared.cluster.catalogue.names_and_ids();
         let buckets_before = buckets.map(|(name, id)| (name.to_owned(), id)).collect();
         let before = shared.cluster.adopt_config(config);
+        Recovery::relist_copies(&mut shared.cx());
         forget_dropped_buckets(shared, buckets_before);
         shared.replica.set_merkle_tree_depth(shared.cluster.merkle_tree_depth());
         self.derived_tables().configure(&shared.cx());
@@ -54,13 +55,17 @@ impl Components {
         self.planner.on_config_adopted();
         // If the configuration declares a member's data lost, the GC epochs rise. Raise them first, so that
         // operations resend records under the new ones.
-        let raised = self.directory.apply_member_suspension(&mut shared.cx(), config.epoch);
+        let raised = self.recovery.apply_member_suspension(&mut shared.cx(), config.epoch);
         self.on_gc_epoch_raised(shared, raised);
         let operations = &mut self.operations;
         // The configuration may list another data directory for this node. Decide whether the node
         // must be rebuilt before any operation counts its copies towards a quorum.
-        self.directory.on_config_adopted(&mut shared.cx());
-        self.rebalance.plan_transfers_for_new_config(&shared.cx(), operations, &before);
+        self.recovery.on_config_adopted(&mut shared.cx());
+        self.rebalance.plan_transfers_for_new_config(&shared.cx(), operations);
+        if !before.is_suspended_for_rebuild(shared.cluster.me) {
+            // Only transfers after this node's suspension count: earlier writes may rely on its lost copies.
+            self.recovery.cancel_rebuild(operations, &mut self.rebalance);
+        }
         self.rebalance.plan_unowned_cleanup(&mut shared.cx(), &before);
         self.reports.on_config_adopted(&shared.cx(), self.rebalance.holds_only_owned_records());
         self.polling.poll_soon();
@@ -83,7 +88,7 @@ impl Components {
         }
         // A node that rejoins the ring quarantines its old records. Start that before handling the postponed
         // messages, or the node would acknowledge their records and then quarantine them too.
-        self.directory.quarantine_on_rejoin(&mut shared.cx());
+        self.recovery.quarantine_on_rejoin(&mut shared.cx());
         for (from, message) in self.fencing.take_postponed_messages() {
             self.receive(shared, from, message);
         }

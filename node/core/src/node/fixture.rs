@@ -618,8 +618,7 @@ impl Fixture {
 
     /// Whether the node counts its own copies towards quorums.
     pub(crate) fn counts_toward_quorums(&self) -> bool {
-        let lifecycle = self.node.shared.replica.lifecycle();
-        self.node.shared.cluster.may_count_for_quorum(lifecycle)
+        self.node.shared.replica.copies().may_acknowledge()
     }
 
     /// Returns a key of which the node is a replica if `owned`, and otherwise a key of which it is not.

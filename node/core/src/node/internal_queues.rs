@@ -22,8 +22,8 @@ use quorate_runtime::{
 use quorate_wire::Limit;
 
 use crate::{
-    corrupt_record_recovery::recover, gc::queue::GcQueue, node::components::Components,
-    queries::page_server::RangeReadServer, strong, write_batch,
+    gc::queue::GcQueue, node::components::Components, page_server::RangeReadServer,
+    recovery::corrupt_records::recover, strong, write_batch,
 };
 
 impl Components {
@@ -89,8 +89,8 @@ impl Components {
         self.operations.register_spawned(cx);
         // Moving records into quarantine must wait for the replica's jobs, so check only once all
         // queues are empty.
-        self.directory.start_quarantine_scan_if_idle(cx);
-        if !shared.cluster.ready && self.directory.may_report_ready(&shared.cx()) {
+        self.recovery.start_quarantine_scan_if_idle(cx);
+        if !shared.cluster.ready && self.recovery.may_report_ready(&shared.cx()) {
             shared.cluster.ready = true;
             shared.out.emit_event(Event::Ready);
         }
@@ -104,7 +104,12 @@ impl Components {
         if let Corruption::Unreadable(lost) = corruption {
             self.on_local_copies_lost(shared, |key| *key == lost.key);
         }
-        recover(&mut shared.cx(), &mut self.operations, &mut self.corruption_totals, corruption);
+        recover(
+            &mut shared.cx(),
+            &mut self.operations,
+            &mut self.recovery.corruption_totals,
+            corruption,
+        );
     }
 
     /// Keeps the writes that this node coordinates from counting copies that its disk may have lost.
@@ -124,7 +129,7 @@ impl Components {
             self.hints.on_hints_changed(shared.cluster.now.mono);
         } else {
             if change.repairs_corruption() {
-                self.corruption_totals.repaired += 1;
+                self.recovery.corruption_totals.repaired += 1;
             }
             self.watchers.notify_of_change(&mut shared.cx(), change);
             self.derived_tables().on_write_finished(&shared.cx(), Some(change));
@@ -163,7 +168,7 @@ impl Components {
             JobRequester::Gc(task) => self.gc.voter.on_job_done(cx, task, record_key, done),
             JobRequester::Op(handle)
                 if is_stored
-                    && !cx.local_copies_count_for_quorum()
+                    && !cx.copies().may_acknowledge()
                     && self.operations.op_counts_local_acks(handle) =>
             {
                 cx.out.delay_local_write_ack(handle, done);
@@ -238,13 +243,13 @@ impl Components {
                 shared.out.emit_event(Event::UnreadableConfig { reason });
             }
             InternalEvent::DirectoryRejected => {
-                self.rebalance.restart_transfers_and_cleanup(&shared.cx(), operations);
+                self.recovery.restart_transfers(&mut shared.cx(), operations, &mut self.rebalance);
             }
             InternalEvent::QuarantineBegan => {
                 // The node's records are being set aside as outdated, so stop all work that reads or counts
                 // them. Stop transfers too, because the records that they have merged are also set aside.
                 self.range_server = RangeReadServer::default();
-                self.rebalance.restart_transfers_and_cleanup(&shared.cx(), operations);
+                self.recovery.restart_transfers(&mut shared.cx(), operations, &mut self.rebalance);
                 shared.out.fail_delayed_acks(Limit::Quarantining);
                 put::stop_counting_local_acks(operations, shared.cluster.me);
                 write_batch::abort_all_batches(&mut shared.cx(), operations);
@@ -267,8 +272,8 @@ impl Components {
                 self.derived_tables().invalidate(&shared.cx(), RecordLossEvent::Quarantine);
                 self.hints.reset_deliveries(now);
                 self.on_gc_epoch_raised(shared, 0..=u8::MAX);
-                self.directory.update_node_lifecycle_state(&mut shared.cx());
-                self.directory.announce_soon(&shared.cx());
+                self.recovery.settle_copies(&mut shared.cx());
+                self.recovery.announce_soon(&shared.cx());
                 self.reports.report_soon(now);
             }
         }
@@ -292,7 +297,7 @@ impl Components {
                     && shared.cluster.should_push_state_changes_to(update.node)
                 {
                     self.anti_entropy.on_peer_up(&mut shared.cx(), update.node);
-                    self.directory.announce_directory(&mut shared.cx(), update.node);
+                    self.recovery.announce_directory(&mut shared.cx(), update.node);
                     self.send_progress(&mut shared.cx(), update.node);
                 }
                 shared.out.emit_event(Event::Membership(event));

@@ -22,12 +22,13 @@ use quorate_wire::CompactionStatus;
 
 use crate::{
     admin::maintenance::transfer_share,
-    data_directory::{gc_epochs::store_gc_epoch, stale_data_quarantine::message_reads_store},
     dispatch::begin_forwarded_write,
     node::{components::Components, state_view::StateView},
-    queries::{
-        page_server::PageRequester, query::delete_stale_index_entries,
-        scan_rules::DerivedTableStates,
+    page_server::{PageRequester, scan_rules::DerivedTableStates},
+    queries::query::delete_stale_index_entries,
+    recovery::{
+        gc_epochs::{adopt_peer_gc_epoch, store_gc_epoch},
+        stale_data_quarantine::message_reads_store,
     },
     strong,
     write_batch::absence_check,
@@ -47,7 +48,7 @@ impl Components {
             }
             return self.receive(shared, relay.coordinator, relay.into_replicate());
         }
-        let reads = !shared.replica.is_quarantining_records() || !message_reads_store(&message);
+        let reads = shared.replica.copies().may_store() || !message_reads_store(&message);
         if reads && self.fencing.admit_message_by_epoch(&mut shared.cx(), from, &message) {
             self.route(shared, from, message);
         }
@@ -109,7 +110,7 @@ impl Components {
             Message::Hint { id, body } => self.hints.on_message(cx, operations, from, id, body),
             Message::Maintenance { id, body } => self.route_maintenance(shared, from, id, body),
             Message::Gc { body: GcMessage::StaleGcEpoch { slot, gc_epoch }, .. } => {
-                self.directory.adopt_peer_gc_epoch(cx, slot, gc_epoch);
+                adopt_peer_gc_epoch(cx, slot, gc_epoch);
             }
             Message::Gc { id, body } => {
                 let clean = self.rebalance.holds_only_owned_records();
@@ -124,7 +125,7 @@ impl Components {
                 shared.cluster.merge_members(&mut shared.out, &members);
             }
             Message::Announce { announcement, abandoned_uuid, peer_incarnations } => {
-                self.directory.handle_announcement(
+                self.recovery.handle_announcement(
                     cx,
                     from,
                     &announcement,
@@ -132,7 +133,7 @@ impl Components {
                     &peer_incarnations,
                 );
             }
-            Message::Announced(response) => self.directory.on_announce_response(cx, from, response),
+            Message::Announced(response) => self.recovery.on_announce_response(cx, from, response),
             Message::Heartbeat { id, .. } => cx.respond_to_heartbeat(from, id),
             Message::HeartbeatResponse { id, wall_ms, .. } => {
                 cx.record_peer_clock(from, id, wall_ms);
@@ -172,7 +173,7 @@ impl Components {
     ) {
         if matches!(body, TreeMessage::Roots(_)) {
             self.operations.deliver_reply(cx, from, id, Message::Tree { id, body });
-        } else if cx.local_copies_count_for_quorum() || matches!(body, TreeMessage::AskRoots(_)) {
+        } else if cx.copies().may_acknowledge() || matches!(body, TreeMessage::AskRoots(_)) {
             // A data directory that is not accepted may hold deleted values, and must not spread them.
             self.anti_entropy.on_message(cx, from, id, body);
         }
@@ -205,7 +206,7 @@ impl Components {
                 MaintenanceMessage::Drained { on }
             }
             MaintenanceMessage::Discard(DiscardQuarantined { keys }) => {
-                return self.directory.drop_quarantined(cx, from, id, keys);
+                return self.recovery.drop_quarantined(cx, from, id, keys);
             }
             MaintenanceMessage::SetShare(theirs) => {
                 let latest = theirs.max(cx.governor.transfer_share);
@@ -229,8 +230,8 @@ impl Components {
                 MaintenanceMessage::Slow(slow.report(cx.now.mono, limit, cx.cluster.me, name))
             }
             MaintenanceMessage::AcceptLoss(call) => {
-                let refill = &mut self.rebalance.refill;
-                let report = refill.accept_loss(cx.cluster, &mut self.operations, &call.ranges);
+                let refill = &mut self.recovery.refill;
+                let report = refill.accept_loss(cx, &mut self.operations, &call.ranges);
                 MaintenanceMessage::Losses(report)
             }
             MaintenanceMessage::Scrubbing(_)

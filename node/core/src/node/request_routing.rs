@@ -60,7 +60,7 @@ impl Components {
         shared.cluster.access.authorize(principal, AccessRight::required_for_request(&request))?;
         shared.cluster.check_admitted()?;
         if !matches!(request, Request::Ring | Request::Status) {
-            self.directory.check_initial_members_agree(&shared.cluster)?;
+            self.recovery.check_initial_members_agree(&shared.cluster)?;
         }
         if let Request::RingChange(change) = &request
             && let RingRequest::Stage(StagedChange::Remove { node }) = &change.action

@@ -4,27 +4,29 @@
 //! reports lead to the proposal of the next configuration.
 
 use quorate_gossip::Instant;
-use quorate_ring::MemberId;
+use quorate_ring::{ClusterConfig, MemberId};
 use quorate_runtime::{
+    cluster::Cluster,
     context::{Cx, Origin},
     effect::outbox::AfterPersistAction,
     message::{
         Message, Principal, RpcId,
         ring_change::{RingChangeProgress, RingMessage},
     },
-    replica::OpHandle,
+    replica::{OpHandle, Replica},
 };
 use quorate_wire::{ErrorBody, ErrorCode, Response, RingRequest, WithTimeout};
 
 use crate::{
     admin::maintenance::transfer_share,
-    agreement::bucket_changes,
+    agreement::{bucket_changes, decode_chosen_config},
     node::components::Components,
+    recovery::gc_epochs::clear_left_ring_flag,
     ring_changes::{
         commands::RingCommandHandler,
         planner::{OperatorRequest, PlanningResult},
-        rebalance::{node_rebuild, phases},
-        transfer::plan::TransferReason,
+        rebalance::phases,
+        transfer::{plan::TransferReason, queue::PlanProgress},
     },
 };
 
@@ -34,18 +36,19 @@ impl Components {
         for request in self.polling.take_ready_requests(cx, &self.reports) {
             self.resume_ring_command(cx, &request);
         }
-        self.directory.quarantine_on_rejoin(cx);
-        if cx.replica.is_quarantining_records() {
+        self.recovery.quarantine_on_rejoin(cx);
+        if !cx.copies().may_store() {
             return;
         }
         self.drive_unowned_record_cleanup(cx);
-        self.rebalance.clear_left_ring_flag_if_empty(cx);
+        clear_left_ring_flag(cx, self.rebalance.holds_only_owned_records());
+        let pulled = self.pulled_for_ring_change(cx.cluster, cx.replica);
         phases::propose_next_phase(
             cx,
             &mut self.agreement,
-            &self.directory,
+            self.recovery.announced_directories(),
             &self.reports,
-            &self.rebalance,
+            pulled,
         );
         self.drive_transfers(cx);
     }
@@ -58,23 +61,29 @@ impl Components {
 
     /// Starts the transfers that are due, and acts on a rebuild or a refill that is complete.
     fn drive_transfers(&mut self, cx: &mut Cx<'_>) {
-        self.rebalance.start_transfers(cx, &mut self.operations);
+        let (operations, queue) = (&mut self.operations, &mut self.rebalance.transfers);
+        self.recovery.refill.drive(cx, operations, queue);
+        queue.start_transfers(cx, operations, TransferReason::RingChange);
         self.drive_rebuild(cx);
         if !self.agreement.is_proposing()
-            && let Some(fence) = self.rebalance.refill.config_accepting_strong_loss(cx)
+            && let Some(fence) = self.recovery.refill.config_accepting_strong_loss(cx)
         {
             self.agreement.propose(cx, &fence, None);
         }
     }
 
     fn drive_rebuild(&mut self, cx: &mut Cx<'_>) {
-        node_rebuild::drive_rebuild(
-            cx,
-            &mut self.operations,
-            &mut self.rebalance,
-            &mut self.agreement,
-            &mut self.directory,
-        );
+        let Self { recovery, operations, rebalance, agreement, .. } = self;
+        recovery.drive_rebuild(cx, operations, rebalance, agreement);
+    }
+
+    /// Stores a chosen configuration, together with its consequences for this node's copies.
+    pub(super) fn persist_config(&mut self, cx: &mut Cx<'_>, config: Option<ClusterConfig>) {
+        if let Some(config) = config {
+            self.agreement.persist_chosen_config(cx, config, |cx, config| {
+                self.recovery.writes_for_config(cx, config)
+            });
+        }
     }
 
     /// Handles the end of a transfer, and starts the next ones.
@@ -82,7 +91,7 @@ impl Components {
         if self.rebalance.transfers.end_transfer(handle) == Some(TransferReason::RingChange) {
             self.reports.report_soon(cx.now.mono);
         }
-        if !cx.replica.is_quarantining_records() {
+        if cx.copies().may_store() {
             self.drive_transfers(cx);
         }
     }
@@ -102,10 +111,10 @@ impl Components {
         if self.agreement.on_timeout(cx) {
             self.propose_next_config_change(cx);
         }
-        self.directory.on_quarantine_timeout(cx);
-        if self.directory.announce_if_due(cx) {
+        self.recovery.on_quarantine_timeout(cx);
+        if self.recovery.announce_if_due(cx) {
             self.drive_rebuild(cx);
-            self.directory.announce_soon_if_not_in_config(cx);
+            self.recovery.announce_soon_if_not_in_config(cx);
         }
         if self.reports.next_report_at() <= cx.now.mono {
             let transfers = &mut self.rebalance.transfers;
@@ -114,7 +123,8 @@ impl Components {
             self.reports.send(cx, &own, self.rebalance.holds_only_owned_records());
             self.polling.poll_if_due(cx, &self.reports, &own);
             let config = &cx.cluster.config;
-            let voters = |cx: &Cx<'_>| self.reports.voters_up(cx, &self.directory, config);
+            let announced = self.recovery.announced_directories();
+            let voters = |cx: &Cx<'_>| self.reports.voters_up(cx, announced, config);
             self.leases.cancel_expired_bulk_load(cx, &mut self.agreement, voters);
         }
         self.start_due_ring_change_work(cx);
@@ -122,7 +132,8 @@ impl Components {
 
     pub(super) fn propose_next_config_change(&mut self, cx: &mut Cx<'_>) {
         let config = &cx.cluster.config;
-        let voters = |cx: &Cx<'_>| self.reports.voters_up(cx, &self.directory, config);
+        let announced = self.recovery.announced_directories();
+        let voters = |cx: &Cx<'_>| self.reports.voters_up(cx, announced, config);
         bucket_changes::propose_next_config_change(
             cx,
             &mut self.operations,
@@ -180,10 +191,12 @@ impl Components {
             staging: &mut self.staging,
             planner: &mut self.planner,
             agreement: &mut self.agreement,
-            directory: &mut self.directory,
+            announced: self.recovery.announced_directories(),
             reports: &self.reports,
         };
-        command.run(cx, &mut self.operations, &request.action)
+        let forced = command.run(cx, &mut self.operations, &request.action)?;
+        self.persist_config(cx, forced);
+        Ok(())
     }
 
     /// Continues the requests that have waited for a computation.
@@ -206,28 +219,25 @@ impl Components {
         message: RingMessage,
     ) {
         let agreement = &mut self.agreement;
-        let directory = &mut self.directory;
         let operations = &mut self.operations;
         match message {
             RingMessage::Prepare { epoch, ballot } => {
-                agreement.on_prepare_or_accept(cx, directory, from, epoch, ballot, None);
+                agreement.on_prepare_or_accept(cx, from, epoch, ballot, None);
             }
             RingMessage::Propose { epoch, ballot, value } => {
-                agreement.on_prepare_or_accept(cx, directory, from, epoch, ballot, Some(value));
+                agreement.on_prepare_or_accept(cx, from, epoch, ballot, Some(value));
             }
             RingMessage::Voted { epoch, ballot, vote } => {
-                agreement.on_vote(cx, directory, from, epoch, ballot, vote);
+                let chosen = agreement.on_vote(cx, from, epoch, ballot, vote);
+                self.persist_config(cx, chosen);
             }
             RingMessage::ClusterConfig(bytes) => {
-                agreement.decode_and_persist_config(cx, directory, &bytes);
+                let chosen = decode_chosen_config(cx, &bytes);
+                self.persist_config(cx, chosen);
             }
             RingMessage::StaleEpoch(bytes) => {
-                let fencing = &mut self.fencing;
-                if let Some(newer) =
-                    fencing.on_epoch_mismatch_reply(cx, operations, from, id, &bytes)
-                {
-                    agreement.persist_chosen_config(cx, directory, newer);
-                }
+                let newer = self.fencing.on_epoch_mismatch_reply(cx, operations, from, id, &bytes);
+                self.persist_config(cx, newer);
             }
             // No check is needed: `fencing` holds this request back until this node has adopted its epoch.
             RingMessage::Confirm(_) => cx.send_ring_message(from, id, RingMessage::Confirmed),
@@ -283,7 +293,20 @@ impl Components {
 
     pub(super) fn own_ring_change_progress(&self, cx: &Cx<'_>) -> RingChangeProgress {
         let staged = self.staging.staged_changes_hash();
-        self.rebalance.own_progress(cx.cluster, cx.replica, cx.out, cx.governor, staged)
+        let pulled = self.pulled_for_ring_change(cx.cluster, cx.replica);
+        self.rebalance.own_progress(cx.cluster, cx.replica, cx.out, cx.governor, staged, pulled)
+    }
+
+    pub(super) fn pulled_for_ring_change(
+        &self,
+        cluster: &Cluster,
+        replica: &Replica,
+    ) -> PlanProgress {
+        self.recovery.refill.ring_change_progress(
+            cluster,
+            replica.copies(),
+            &self.rebalance.transfers,
+        )
     }
 
     /// Sends this node's ring change progress to a peer that may not have it yet.

@@ -6,9 +6,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_dynamo::retry_watermark::WatermarkStatus;
 use quorate_gossip::MemberState;
-use quorate_model::storage::{
-    data_dir_identity::process_state::ProcessLifecycleState, lost_range::LostTokenRange,
-};
+use quorate_model::storage::lost_range::LostTokenRange;
 use quorate_ring::{
     ClusterConfig, ClusterVersion, ConfigVoter, Member, MemberId, NodeUuid, Partition, Phase,
     Placement, Ring,
@@ -20,6 +18,7 @@ use quorate_runtime::{
     },
     context::SharedState,
     effect::node_io::{ClockReading, Gauges},
+    local_copies::LocalCopies,
     message::{
         BucketId, Message, anti_entropy::PeerSyncReport, hint::HintTotals,
         ring_change::RingChangeProgress,
@@ -33,7 +32,8 @@ use quorate_wire::{
 use crate::{
     admin::status,
     node::components::Components,
-    queries::scan_rules::RangeReadConcurrencyPool,
+    page_server::scan_rules::RangeReadConcurrencyPool,
+    recovery::lost_range_refill::loss_condition,
     ring_changes::{
         status::ring_status,
         transfer::{plan::TransferReason, stall_reports},
@@ -85,8 +85,8 @@ impl<'a> StateView<'a> {
     fn conditions_for_status(self) -> Vec<NodeCondition> {
         let cluster = &self.shared.cluster;
         let mut all = cluster.own_health_conditions();
-        all.extend(self.components.rebalance.refill.health_condition(cluster));
-        all.extend(self.components.directory.health_condition(cluster));
+        all.extend(loss_condition(cluster, self.copies()));
+        all.extend(self.components.recovery.health_condition(cluster));
         all
     }
 
@@ -132,13 +132,14 @@ impl<'a> StateView<'a> {
         cluster.ring.members().iter().map(with_address).collect()
     }
 
+    const fn copies(self) -> &'a LocalCopies {
+        self.shared.replica.copies()
+    }
+
     /// True while the copies of this node may lack writes that it has acknowledged.
     #[must_use]
     pub fn is_rebuilding(self) -> bool {
-        matches!(
-            self.shared.replica.lifecycle(),
-            ProcessLifecycleState::Rebuilding | ProcessLifecycleState::Quarantining
-        )
+        self.copies().is_rebuilding()
     }
 
     /// Returns the number of transfers that remain until this node is rebuilt.
@@ -151,23 +152,20 @@ impl<'a> StateView<'a> {
     /// This node, with the id of its data directory.
     #[must_use]
     pub const fn own_data_directory_id(self) -> ConfigVoter {
-        ConfigVoter { node: self.shared.cluster.me, uuid: self.components.directory.uuid() }
+        ConfigVoter { node: self.shared.cluster.me, uuid: self.components.recovery.uuid() }
     }
 
     /// True if the members have accepted this node's data directory as up to date, and the cluster
     /// configuration lists no other directory for the node.
     #[must_use]
     pub fn is_data_directory_trusted(self) -> bool {
-        let directory = self.shared.cluster.config.voter_data_dir_id(self.shared.cluster.me);
-        let uuid = self.shared.replica.data_dir_identity().uuid;
-        self.components.directory.is_accepted_by_members()
-            && directory.is_none_or(|directory| directory == uuid)
+        self.copies().is_trusted()
     }
 
     /// The token ranges in which the node knows that its store has lost records.
     #[must_use]
     pub fn gaps(self) -> &'a [LostTokenRange] {
-        &self.shared.cluster.gaps
+        self.copies().gaps()
     }
 
     /// The UUID under which the node allocates dots now.
@@ -184,16 +182,17 @@ impl<'a> StateView<'a> {
 
     pub(super) fn fitness_as_rebuild_source(self) -> PeerDataHealthReport {
         PeerDataHealthReport {
-            is_serving: self.shared.replica.lifecycle() == ProcessLifecycleState::Serving
-                && self.is_data_directory_trusted(),
-            gaps: self.shared.cluster.gaps.clone(),
+            is_serving: self.copies().is_directory_current(false)
+                && self.copies().may_store()
+                && self.copies().is_trusted(),
+            gaps: self.gaps().to_vec(),
         }
     }
 
     /// True while only a site-local majority has accepted this node's registration. Its responses do count.
     #[must_use]
     pub fn is_registered_in_site_only(self) -> bool {
-        self.shared.replica.lifecycle() == ProcessLifecycleState::ServingSite
+        self.copies().serves_only_its_site()
     }
 
     /// The number of outstanding client requests, including those that other nodes forwarded.
@@ -207,7 +206,7 @@ impl<'a> StateView<'a> {
     pub fn is_data_movement_done(self) -> bool {
         let moving = self.shared.cluster.config.phase != Phase::Stable
             || !self.components.rebalance.holds_only_owned_records();
-        !moving && !self.shared.replica.is_quarantining_records()
+        !moving && self.shared.replica.copies().may_store()
     }
 
     /// The state of a member according to gossip.
@@ -281,6 +280,7 @@ impl<'a> StateView<'a> {
             &self.shared.out,
             &self.shared.governor,
             self.components.staging.staged_changes_hash(),
+            self.components.pulled_for_ring_change(&self.shared.cluster, &self.shared.replica),
         )
     }
 
@@ -414,7 +414,7 @@ impl<'a> StateView<'a> {
     /// Returns the number of corrupt records that were repaired since the start.
     #[must_use]
     pub fn repaired_corrupt_count(self) -> u64 {
-        self.components.corruption_totals.repaired
+        self.components.recovery.corruption_totals.repaired
     }
 
     /// The state of replication between this node and each of its peers.
@@ -531,7 +531,7 @@ impl<'a> StateView<'a> {
     /// The number and total bytes of records set aside as outdated (quarantined), as of the last count.
     #[must_use]
     pub fn quarantine_totals(self) -> (u64, u64) {
-        self.components.directory.quarantine_totals()
+        self.components.recovery.quarantine_totals()
     }
 
     /// True if new requests avoid `node` because it has recently been unresponsive or slow.
@@ -658,8 +658,8 @@ impl<'a> StateView<'a> {
     pub fn status(self) -> NodeStatus {
         // The server's count survives restarts, but lags by a few seconds.
         let stored = self.shared.cluster.host_status.corruption_findings;
-        let corrupt = self.components.corruption_totals.found.max(stored);
-        let repaired = self.components.corruption_totals.repaired;
+        let corrupt = self.components.recovery.corruption_totals.found.max(stored);
+        let repaired = self.components.recovery.corruption_totals.repaired;
         let (behind_keys, oldest) = self.components.anti_entropy.repair_backlog();
         // The server's list is seconds old, and heartbeats show sooner that a connection works again.
         let failures = self.shared.cluster.host_status.unreachable.iter();
@@ -667,9 +667,7 @@ impl<'a> StateView<'a> {
             .filter(|(name, ..)| !self.can_reach(MemberId::from_name(name)))
             .map(|(name, cause, why)| ((name.clone(), why.clone()), (name.clone(), *cause)))
             .unzip();
-        let rebuilding =
-            self.shared.cluster.must_rebuild_local_data(self.shared.replica.data_dir_identity())
-                || self.is_rebuilding();
+        let rebuilding = self.copies().must_rebuild() || self.is_rebuilding();
         let (clock, now) = (&self.shared.clock, self.shared.cluster.now);
         NodeStatus {
             name: self.shared.cluster.member_name(self.shared.cluster.me),
@@ -679,13 +677,13 @@ impl<'a> StateView<'a> {
             hints_for: self.hint_counts_by_owner(),
             corrupt,
             repaired,
-            gaps: self.shared.cluster.gaps.len() as u64,
+            gaps: self.gaps().len() as u64,
             scrubbed_seconds_ago: self
                 .components
                 .anti_entropy
                 .ms_since_scrub(self.shared.cluster.now)
                 .map(|ms| ms / 1_000),
-            quarantine: self.components.directory.quarantine_totals().0,
+            quarantine: self.components.recovery.quarantine_totals().0,
             disk_bytes: self.shared.cluster.host_status.disk_bytes,
             disk_low: self.free_bytes_if_low(),
             unreachable,
@@ -714,6 +712,7 @@ impl<'a> StateView<'a> {
                 &self.shared.cluster,
                 &self.components.rebalance.transfers,
                 rebuilding,
+                !self.gaps().is_empty(),
             ),
             gc_blocker: self.gc_blocker(),
             conditions: self.conditions_for_status(),

@@ -16,16 +16,13 @@ use quorate_runtime::{
         outbox::{AfterPersistAction, ScanPurpose},
     },
     message::TrafficClass,
-    replica::{Job, JobRequester},
 };
 use quorate_wire::Limit;
 
 use crate::{
-    data_directory::gc_epochs::{
-        apply_stored_gc_epoch, undo_clear_left_ring_flag, undo_mark_left_ring,
-    },
     node::components::Components,
-    queries::{page_server::send_digest, scan_rules::DerivedTableStates},
+    page_server::{scan_rules::DerivedTableStates, send_digest},
+    recovery::gc_epochs::{apply_stored_gc_epoch, undo_clear_left_ring_flag, undo_mark_left_ring},
 };
 
 impl Components {
@@ -88,14 +85,14 @@ impl Components {
                     .admit_nodes_with_staged_join(&mut shared.out, self.staging.staged_changes());
             }
             AfterPersistAction::Identity(identity) => {
-                if identity.uuid != self.directory.uuid() {
+                if identity.uuid != self.recovery.uuid() {
                     let gossip = &mut shared.cluster.gossip;
                     gossip.set_process_identity(identity.uuid, identity.boot_count);
                 }
-                self.directory.on_identity_stored(&mut shared.cx(), identity);
+                self.recovery.on_identity_stored(&mut shared.cx(), identity);
             }
             AfterPersistAction::IncarnationTable(version, to, response) => {
-                self.directory.on_incarnations_stored(cx, version, to, *response);
+                self.recovery.on_incarnations_stored(cx, version, to, *response);
             }
             AfterPersistAction::GcEpochRaised(raise) => {
                 let first = apply_stored_gc_epoch(cx, raise);
@@ -110,9 +107,9 @@ impl Components {
                 }
             }
             AfterPersistAction::LeftRingCleared(_) => self.reports.report_soon(cx.now.mono),
-            AfterPersistAction::Quarantine => self.directory.on_quarantine_written(cx),
+            AfterPersistAction::Quarantine => self.recovery.on_quarantine_written(cx),
             AfterPersistAction::Discarded(to, id, count) => {
-                self.directory.on_quarantined_dropped(cx, to, id, count);
+                self.recovery.on_quarantined_dropped(cx, to, id, count);
             }
             AfterPersistAction::TimestampLease => {
                 shared.clock.on_timestamp_bound_written(io_id, true);
@@ -130,10 +127,10 @@ impl Components {
         let cx = &mut shared.cx();
         match continuation {
             Some(AfterPersistAction::Identity(identity)) => {
-                self.directory.on_identity_write_disk_full(cx, identity);
+                self.recovery.on_identity_write_disk_full(cx, identity);
             }
             Some(AfterPersistAction::Quarantine) => {
-                self.directory.on_quarantine_disk_full(cx);
+                self.recovery.on_quarantine_disk_full(cx);
             }
             Some(AfterPersistAction::GcEpochRaised(_)) => self.gc.on_gc_epoch_disk_full(),
             Some(AfterPersistAction::AdoptConfig(_)) => undo_mark_left_ring(cx),
@@ -202,55 +199,35 @@ impl Components {
                 self.drive_unowned_record_cleanup(cx);
             }
             Some(ScanPurpose::Quarantine) => {
-                self.directory.quarantine_scanned_page(cx, io_id, page, more);
+                self.recovery.quarantine_scanned_page(cx, io_id, page, more);
             }
             Some(ScanPurpose::Salvage) => {
-                self.directory.on_quarantine_read_completed(cx, io_id, page, more);
+                self.recovery.on_quarantine_read_completed(cx, io_id, page, more);
             }
             None => {}
         }
     }
 
     fn on_lost_ranges_stored(&mut self, shared: &mut SharedState, change: LostRangeChanges) {
-        for gap in &change.closed {
-            shared.cluster.gaps.retain(|open| open != gap);
-            // A suspect record may itself have been lost in the gap. Only a read of its key notices that.
-            for key in shared.replica.on_lost_range_recovered(*gap) {
-                shared.cx().submit_job_for_requester(JobRequester::Nobody, &key, Job::Read);
-            }
-        }
-        if change.opened.is_empty() {
-            self.corruption_totals.repaired += change.closed.len() as u64;
-            shared.out.emit_event(Event::GapRefilled);
-        }
+        self.recovery.close_gaps(&mut shared.cx(), &change);
         self.record_lost_ranges(shared, change.opened);
-        self.directory.schedule_redundant_record_purge();
         self.reports.report_soon(shared.cluster.now.mono);
     }
 
-    /// Records the gaps of the store: token ranges in which corrupt blocks were dropped.
+    /// Opens the gaps that the store has recorded, and discards what depends on their records.
     pub(super) fn record_lost_ranges(
         &mut self,
         shared: &mut SharedState,
         gaps: Vec<LostTokenRange>,
     ) {
-        let known = shared.cluster.gaps.len();
+        let mut is_first = true;
         for gap in gaps {
-            if let Err(at) = shared.cluster.gaps.binary_search(&gap) {
-                shared.cluster.gaps.insert(at, gap);
-                shared.replica.non_voting_gaps.push(gap);
-                // Notify the replica only for the first new gap in this call.
-                if shared.cluster.gaps.len() == known + 1 {
-                    shared.replica.on_range_lost(shared.out.io_id_counter());
-                }
+            if self.recovery.open_gap(&mut shared.cx(), gap, is_first) {
+                is_first = false;
                 self.derived_tables().invalidate(&shared.cx(), RecordLossEvent::Gap(gap));
                 self.on_local_copies_lost(shared, |key| {
                     is_in_lost_range(&[gap], key.bucket, key.token)
                 });
-                self.corruption_totals.found +=
-                    u64::from(!self.rebalance.refill.is_known_lost_range(gap));
-                // The store has moved the readable rows that may be outdated into the quarantine.
-                self.directory.schedule_quarantine_count();
                 self.reports.report_soon(shared.cluster.now.mono);
             }
         }

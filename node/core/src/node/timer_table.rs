@@ -69,8 +69,8 @@ const TIMERS: &[Timer] = &[
     Timer {
         deadline: |components, shared| {
             let now = shared.cluster.now.mono;
-            let directory = components.directory.next_timeout(&shared.replica, now);
-            Some(components.next_ring_coordination_timeout().min(directory))
+            let recovery = components.recovery.next_timeout(&shared.replica, now);
+            Some(components.next_ring_coordination_timeout().min(recovery))
         },
         fire: run_ring_coordination,
     },
@@ -97,7 +97,7 @@ pub(super) fn fire_due(components: &mut Components, shared: &mut SharedState) {
 
 /// Suspends a timer whose work reads records, while the node is quarantining its records.
 fn deadline_unless_quarantining(shared: &SharedState, deadline: Instant) -> Option<Instant> {
-    (!shared.replica.is_quarantining_records()).then_some(deadline)
+    (shared.replica.copies().may_store()).then_some(deadline)
 }
 
 fn run_anti_entropy(components: &mut Components, shared: &mut SharedState) {

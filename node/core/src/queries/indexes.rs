@@ -308,9 +308,9 @@ impl IndexBuildState {
         });
         // A build would miss the records in a gap (a range lost to corruption), so prefer other buckets.
         let builds = builds.filter(|build| !build.indexes.is_empty());
-        let step = match builds.min_by_key(|build| bucket_has_lost_range(cx, build.bucket)) {
+        let step = match builds.min_by_key(|build| cx.copies().has_gap_in_bucket(build.bucket)) {
             _ if self.must_sweep => IndexTask::Sweep(Bytes::new()),
-            Some(build) if is_blocked || bucket_has_lost_range(cx, build.bucket) => {
+            Some(build) if is_blocked || cx.copies().has_gap_in_bucket(build.bucket) => {
                 return NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF);
             }
             Some(build) => IndexTask::Scan(build, from),
@@ -328,7 +328,7 @@ impl IndexBuildState {
         else {
             return;
         };
-        assert!(!bucket_has_lost_range(cx, build.bucket), "a gap ends the build of an index");
+        assert!(!cx.copies().has_gap_in_bucket(build.bucket), "a gap ends the build of an index");
         self.cursor = None;
         let bucket = cx.cluster.catalogue.name(build.bucket).unwrap_or_default();
         for index in build.indexes.iter() {
@@ -453,10 +453,6 @@ impl IndexBuildState {
         ));
         (writes, IndexTask::Finish(build))
     }
-}
-
-fn bucket_has_lost_range(cx: &Cx<'_>, bucket: BucketId) -> bool {
-    cx.cluster.gaps.iter().any(|gap| gap.affects_bucket(bucket))
 }
 
 fn page_bounds(cx: &Cx<'_>, from: Bytes) -> ScanBounds {

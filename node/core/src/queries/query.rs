@@ -44,7 +44,7 @@ use super::{
     merge_pages::{MergedPages, result_if_copies_agree},
     query_plan::{QueryPlan, RowMatchOutcome, RowSource},
 };
-use crate::{dispatch::read, strong};
+use crate::{read, strong};
 
 /// The maximum number of concurrent gets per query.
 const CONCURRENT_GETS_MAX: usize = 32;
@@ -588,7 +588,7 @@ impl QueryOp {
                  `quorate index wait {bucket} {name}`"
             );
             // The build may be blocked by a gap: a range of the bucket that was lost to corruption.
-            if cx.cluster.gaps.iter().any(|gap| gap.affects_bucket(self.plan.bucket.id)) {
+            if cx.copies().has_gap_in_bucket(self.plan.bucket.id) {
                 message.extend([". ", CORRUPTION_ADVICE]);
             }
             return ErrorBody::new(ErrorCode::IndexBuilding, message);

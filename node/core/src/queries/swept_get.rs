@@ -22,7 +22,7 @@ use quorate_runtime::{
 use quorate_wire::{Coverage, ErrorBody, ErrorCode, GetReply, GetRequest, Response};
 
 use super::sweep::{Sweep, needs_sweep};
-use crate::{dispatch::read, strong};
+use crate::{read, strong};
 
 /// A get with a [`Coverage`], coordinated by this node.
 #[derive(Debug)]

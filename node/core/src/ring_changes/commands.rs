@@ -10,6 +10,7 @@
 use std::sync::Arc;
 
 use quorate_gossip::Instant;
+use quorate_model::storage::data_dir_identity::member_incarnations::IncarnationTable;
 use quorate_ring::{Change, ChangePlan, ClusterConfig, Phase, RingEpoch};
 use quorate_runtime::{
     context::{Cx, Origin},
@@ -20,13 +21,13 @@ use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit, Response, RingRequest, Ri
 
 use crate::{
     agreement::{
-        ConfigAgreement, PendingOperatorProposal, strong_version_floors::catalogue_for_epoch,
+        ConfigAgreement, LiveVoterCount, PendingOperatorProposal,
+        strong_version_floors::catalogue_for_epoch,
     },
-    data_directory::directory_state::DirectoryTrustState,
     ring_changes::{
         plan_reply::respond_with_plan,
         planner::{OperatorRequest, Planner},
-        reports::{LiveVoterCount, ProgressReports},
+        reports::ProgressReports,
         staging::{
             RingChangeStaging, conflict_error, invalid_argument_error, running_dead_members,
         },
@@ -46,19 +47,21 @@ pub(crate) struct RingCommandHandler<'a> {
     pub(crate) staging: &'a mut RingChangeStaging,
     pub(crate) planner: &'a mut Planner,
     pub(crate) agreement: &'a mut ConfigAgreement,
-    pub(crate) directory: &'a mut DirectoryTrustState,
+    /// The data directories that the members have announced.
+    pub(crate) announced: &'a IncarnationTable,
     pub(crate) reports: &'a ProgressReports,
     /// This node's own report.
     pub(crate) own_progress: &'a RingChangeProgress,
 }
 
 impl RingCommandHandler<'_> {
+    /// Returns the configuration of a forced commit, which the caller must persist.
     pub(crate) fn run(
         mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
         request: &RingRequest,
-    ) -> Result<(), ErrorBody> {
+    ) -> Result<Option<ClusterConfig>, ErrorBody> {
         match request {
             RingRequest::Stage(change) => {
                 self.staging.stage(cx, change)?;
@@ -69,21 +72,21 @@ impl RingCommandHandler<'_> {
                 self.broadcast_staged_changes(cx, operations);
             }
             RingRequest::Plan => {
-                let Some(plan) = self.plan_or_wait(cx, request)? else { return Ok(()) };
+                let Some(plan) = self.plan_or_wait(cx, request)? else { return Ok(None) };
                 let reports = self.reports.reports_including_own(cx.cluster.me, self.own_progress);
                 let staged = self.staging.staged_changes();
                 respond_with_plan(cx, self.origin, self.deadline, staged, reports, plan);
             }
             RingRequest::Commit { digest, force } => {
-                let Some(plan) = self.plan_or_wait(cx, request)? else { return Ok(()) };
-                self.commit_plan(cx, Arc::unwrap_or_clone(plan), digest, force.as_deref())?;
+                let Some(plan) = self.plan_or_wait(cx, request)? else { return Ok(None) };
+                return self.commit_plan(cx, Arc::unwrap_or_clone(plan), digest, force.as_deref());
             }
             RingRequest::Abort => self.abort_ring_change(cx)?,
             RingRequest::Transfers => {
                 cx.reply(self.origin, Response::RingChange(Box::new(self.status(cx))));
             }
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Returns the plan of the staged changes. If it is not ready, `action` runs again later.
@@ -119,7 +122,7 @@ impl RingCommandHandler<'_> {
         plan: ChangePlan,
         digest: &str,
         force: Option<&str>,
-    ) -> Result<(), ErrorBody> {
+    ) -> Result<Option<ClusterConfig>, ErrorBody> {
         if plan.digest != digest {
             let message = format!(
                 "plan {} is out of date: the current plan for ring {} is {}. Run ring plan again",
@@ -135,7 +138,7 @@ impl RingCommandHandler<'_> {
         if force.is_some() {
             note = format!("FORCED by {}: {note}", self.principal.name);
         }
-        let uuid = |node| self.reports.directory_uuid_of(cx, self.directory, node);
+        let uuid = |node| self.reports.directory_uuid_of(cx, self.announced, node);
         let stable = cx.cluster.config.abort_or_complete_change(uuid);
         let next = RingEpoch::new(stable.epoch.get() + 1);
         let epoch =
@@ -154,11 +157,10 @@ impl RingCommandHandler<'_> {
         if is_loss || !config.ring.placement_rules().is_empty() {
             config.buckets = catalogue.to_bytes().into();
         }
-        let voters = self.reports.voters_up(cx, self.directory, &stable);
+        let voters = self.reports.voters_up(cx, self.announced, &stable);
         if let Some(cluster) = force {
             check_may_force_commit(cx, cluster, voters)?;
-            self.agreement.force_config_without_vote(cx, self.directory, self.origin, config);
-            return Ok(());
+            return Ok(Some(self.agreement.force_config_without_vote(cx, self.origin, config)));
         }
         self.check_may_propose(cx, voters)?;
         if cx.cluster.config.phase == Phase::Stable {
@@ -166,12 +168,12 @@ impl RingCommandHandler<'_> {
         } else {
             self.propose(cx, &stable, Some(config));
         }
-        Ok(())
+        Ok(None)
     }
 
     fn abort_ring_change(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
         let config = &cx.cluster.config;
-        let uuid = |node| self.reports.directory_uuid_of(cx, self.directory, node);
+        let uuid = |node| self.reports.directory_uuid_of(cx, self.announced, node);
         let Some(aborted) = config.abort_ring_change(uuid) else {
             let message = match config.phase {
                 Phase::Switched => {
@@ -185,7 +187,7 @@ impl RingCommandHandler<'_> {
         };
         // Drop this node's proposal to advance the ring change: it would compete with the abort.
         self.agreement.withdraw_background_proposal();
-        self.check_may_propose(cx, self.reports.voters_up(cx, self.directory, config))?;
+        self.check_may_propose(cx, self.reports.voters_up(cx, self.announced, config))?;
         self.propose(cx, &aborted, None);
         Ok(())
     }

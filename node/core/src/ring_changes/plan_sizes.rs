@@ -1,6 +1,6 @@
 //! Works out how many bytes a plan moves, and how many each node stores before and after it.
 //!
-//! The members measure their stores (`queries/size_sampler.rs`). The size of a bucket in a token range comes
+//! The members measure their stores (`size_sampler.rs`). The size of a bucket in a token range comes
 //! from the owner that has read most of that range, unless that owner is missing many writes. What no owner
 //! has read is extrapolated from the rest of the bucket. Sizes are those of the stored records with their
 //! keys, before compression.

@@ -1,14 +1,11 @@
 //! Moves data to match the cluster configuration.
 //!
-//! [`Rebalancer`] pulls the ranges that this node gains (`transfer`) or has lost (`lost_range_refill`), and
-//! hands over those that it gives away (`unowned_cleanup`). It only reads the configuration. Two modules
-//! propose a new one when data has arrived: `phases` for a ring change, and `node_rebuild` for a node that
-//! lost its data directory.
+//! [`Rebalancer`] pulls the ranges that this node gains (`transfer`), and hands over those that it gives away
+//! (`unowned_cleanup`). It only reads the configuration; `phases` proposes the next one when data has
+//! arrived. Rebuilds and refills (`recovery`) borrow its queue of transfers.
 //!
 //! Not decided here: how a configuration is chosen (`agreement`).
 
-mod lost_range_refill;
-pub(crate) mod node_rebuild;
 pub(crate) mod phases;
 #[cfg(test)]
 mod tests;
@@ -19,14 +16,13 @@ use quorate_gossip::Instant;
 use quorate_model::storage::{
     IoId, UnreadableError, cluster_state::StoredClusterState, data_dir_identity::Identity,
 };
-use quorate_ring::{ClusterConfig, Phase, RingEpoch};
+use quorate_ring::{ClusterConfig, Phase};
 use quorate_runtime::{
     background_throttle::BackgroundThrottle,
     cluster::{Cluster, is_ring_member},
     context::Cx,
     effect::{
         internal_message::HandoffResult,
-        observability_event::Event,
         outbox::{AfterPersistAction, Outbox},
     },
     message::ring_change::RingChangeProgress,
@@ -35,27 +31,18 @@ use quorate_runtime::{
 };
 use quorate_wire::JobProgress;
 
-use self::{
-    lost_range_refill::LostRangeRefill,
-    unowned_cleanup::{UnownedCleanupPass, persist_cleanup_done},
-};
-use crate::{
-    data_directory::gc_epochs,
-    ring_changes::transfer::{
-        plan::{self, TransferReason},
-        queue::{PlanProgress, TransferQueue},
-    },
+use self::unowned_cleanup::{UnownedCleanupPass, persist_cleanup_done};
+use crate::ring_changes::transfer::{
+    plan::TransferReason,
+    queue::{PlanProgress, TransferQueue},
 };
 
 /// The data that this node has yet to pull or to hand over.
 #[derive(Debug)]
 pub(crate) struct Rebalancer {
     pub(crate) transfers: TransferQueue,
-    pub(crate) refill: LostRangeRefill,
     /// `None` if this node is known to hold no records of other owners.
     cleanup: Option<UnownedCleanupPass>,
-    /// The epoch for which a rebuild was planned.
-    rebuild_planned_for: Option<RingEpoch>,
 }
 
 impl Rebalancer {
@@ -71,26 +58,18 @@ impl Rebalancer {
                 identity.uuid,
                 stored.transfer_checkpoint.as_deref(),
             ),
-            refill: LostRangeRefill::default(),
             cleanup: (!is_clean).then(UnownedCleanupPass::new),
-            rebuild_planned_for: None,
         }
     }
 
-    /// Plans the transfers under the configuration that has just replaced `before`.
+    /// Plans the transfers under the configuration that has just been adopted.
     pub(crate) fn plan_transfers_for_new_config(
         &mut self,
         cx: &Cx<'_>,
         operations: &mut Operations,
-        before: &ClusterConfig,
     ) {
-        let me = cx.cluster.me;
         self.transfers.cancel_running_transfers(operations);
         self.transfers.plan_ring_change(cx, operations);
-        if !before.is_suspended_for_rebuild(me) {
-            // Only transfers after this node's suspension count: earlier writes may rely on its lost copies.
-            self.cancel_rebuild(operations);
-        }
     }
 
     /// Decides whether the configuration that has just replaced `before` needs a new cleanup.
@@ -99,7 +78,7 @@ impl Rebalancer {
         let me = cx.cluster.me;
         let stays_outside = before.member(me).is_none() && config.member(me).is_none();
         // A data directory that has to be rebuilt may hold records of other owners.
-        if cx.must_rebuild_local_data() {
+        if cx.copies().must_rebuild() {
             self.cleanup = Some(UnownedCleanupPass::new());
         } else if config.old_ring.is_none() {
             self.cleanup = None;
@@ -121,45 +100,7 @@ impl Rebalancer {
     ) {
         self.transfers.clear(operations);
         self.transfers.plan_ring_change(cx, operations);
-        self.cancel_rebuild(operations);
-        self.refill.reset(operations);
         self.cleanup = Some(UnownedCleanupPass::new());
-    }
-
-    /// Starts the transfers that are due for a refill or a ring change.
-    pub(crate) fn start_transfers(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) {
-        self.refill.drive(cx, operations, &mut self.transfers);
-        self.transfers.start_transfers(cx, operations, TransferReason::RingChange);
-    }
-
-    /// Fetches this node's token ranges from the other owners. True once it holds those, and no others.
-    fn drive_rebuild_transfers(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) -> bool {
-        let config = &cx.cluster.config;
-        let node = cx.cluster.me;
-        let planned_for = self.rebuild_planned_for.replace(config.epoch);
-        if planned_for != Some(config.epoch) {
-            let transfers = plan::plan_rebuild_transfers(
-                &config.ring,
-                None,
-                node,
-                &cx.cluster.catalogue.distinct_placements(),
-            );
-            self.transfers.replace_plan(cx, operations, TransferReason::Rebuild, transfers);
-        }
-        if planned_for.is_none() {
-            let progress = self.transfers.progress(TransferReason::Rebuild);
-            cx.out.emit_event(Event::Rebuilding { transfers: progress.total - progress.done });
-        }
-        if !self.transfers.is_complete(TransferReason::Rebuild) {
-            self.transfers.start_transfers(cx, operations, TransferReason::Rebuild);
-            return false;
-        }
-        self.holds_only_owned_records()
-    }
-
-    fn cancel_rebuild(&mut self, operations: &mut Operations) {
-        self.rebuild_planned_for = None;
-        self.transfers.cancel_plan(operations, TransferReason::Rebuild);
     }
 
     /// Continues the cleanup. Returns true if it has just ended.
@@ -169,7 +110,7 @@ impl Rebalancer {
         operations: &mut Operations,
     ) -> bool {
         let has_ended = |cleanup: &mut UnownedCleanupPass| {
-            !cx.replica.is_quarantining_records() && cleanup.advance(cx, operations)
+            cx.copies().may_store() && cleanup.advance(cx, operations)
         };
         self.cleanup.take_if(has_ended).is_some()
     }
@@ -194,18 +135,6 @@ impl Rebalancer {
         }
     }
 
-    /// Records on disk that this node is empty, if it has left the ring and handed over all its records and
-    /// hints. It accepts no records outside the ring, so it can later rejoin like a new node.
-    pub(crate) fn clear_left_ring_flag_if_empty(&self, cx: &mut Cx<'_>) {
-        let outside = !is_ring_member(&cx.cluster.config, cx.cluster.me);
-        let is_empty = outside
-            && self.holds_only_owned_records()
-            && !cx.replica.has_hint_in_token_range(&(0..=u64::MAX));
-        if is_empty && cx.replica.gc_epochs.has_left_ring() {
-            gc_epochs::clear_left_ring_flag(cx);
-        }
-    }
-
     /// True if this node holds no records of other owners.
     pub(crate) const fn holds_only_owned_records(&self) -> bool {
         self.cleanup.is_none()
@@ -213,16 +142,6 @@ impl Rebalancer {
 
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
         self.cleanup.as_ref()?.next_timeout()
-    }
-
-    /// Returns the progress of the ring change's transfers. The last one is not done while a refill needs the
-    /// old owners.
-    pub(crate) fn ring_change_progress(&self, cluster: &Cluster) -> PlanProgress {
-        let mut progress = self.transfers.progress(TransferReason::RingChange);
-        if progress.done == progress.total && self.refill.delays_ring_change(cluster) {
-            progress.done = progress.done.saturating_sub(1);
-        }
-        progress
     }
 
     /// Returns this node's progress in the current ring change, as reported to the members.
@@ -233,6 +152,7 @@ impl Rebalancer {
         out: &Outbox,
         governor: &BackgroundThrottle,
         staged_hash: u64,
+        pulled: PlanProgress,
     ) -> RingChangeProgress {
         let outside = !is_ring_member(&cluster.config, cluster.me);
         // A node outside the ring reports that it holds no data only once it has delivered its
@@ -242,7 +162,6 @@ impl Rebalancer {
         let has_left =
             replica.gc_epochs.has_left_ring() || out.has_pending_store_write(clears_flag);
         let waits = outside && (has_left || replica.has_hint_in_token_range(&(0..=u64::MAX)));
-        let pulled = self.ring_change_progress(cluster);
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         RingChangeProgress {
             epoch: cluster.config.epoch.get(),

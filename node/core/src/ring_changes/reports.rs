@@ -11,6 +11,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use litemap::LiteMap;
 use quorate_gossip::Instant;
+use quorate_model::storage::data_dir_identity::member_incarnations::IncarnationTable;
 use quorate_ring::{ClusterConfig, MemberId, NodeUuid, Phase};
 use quorate_runtime::{
     cluster::{Cluster, is_ring_member},
@@ -21,7 +22,7 @@ use quorate_runtime::{
     },
 };
 
-use crate::{data_directory::directory_state::DirectoryTrustState, ring_changes::transfer::plan};
+use crate::{agreement::LiveVoterCount, ring_changes::transfer::plan};
 
 /// How often members report their progress to each other during a change.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
@@ -43,19 +44,6 @@ pub(crate) struct ProgressReports {
     next_report: Instant,
     /// The index of the peer that gets the next progress report while the ring is stable.
     next_peer: usize,
-}
-
-/// How many voters of a configuration are up and may vote, and how many there are.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct LiveVoterCount {
-    pub(crate) up: usize,
-    pub(crate) all: usize,
-}
-
-impl LiveVoterCount {
-    pub(crate) const fn is_majority(self) -> bool {
-        2 * self.up > self.all
-    }
 }
 
 impl ProgressReports {
@@ -175,14 +163,14 @@ impl ProgressReports {
     pub(crate) fn directory_uuid_of(
         &self,
         cx: &Cx<'_>,
-        directory: &DirectoryTrustState,
+        announced: &IncarnationTable,
         node: MemberId,
     ) -> NodeUuid {
         if node == cx.cluster.me {
             return cx.replica.data_dir_identity().uuid;
         }
         let reported = self.latest_report_from(node).map(|report| NodeUuid::new(report.uuid));
-        let known = reported.or_else(|| directory.last_announced_uuid(node));
+        let known = reported.or_else(|| announced.latest_data_dir_uuid(node));
         known.unwrap_or(NodeUuid::ANY)
     }
 
@@ -190,11 +178,11 @@ impl ProgressReports {
     pub(crate) fn voters_up(
         &self,
         cx: &Cx<'_>,
-        directory: &DirectoryTrustState,
+        announced: &IncarnationTable,
         config: &ClusterConfig,
     ) -> LiveVoterCount {
         let up = config.voters.iter().filter(|voter| {
-            let uuid = match self.directory_uuid_of(cx, directory, voter.node) {
+            let uuid = match self.directory_uuid_of(cx, announced, voter.node) {
                 NodeUuid::ANY => voter.uuid,
                 known => known,
             };

@@ -16,10 +16,7 @@ use quorate_dynamo::{
 use quorate_gossip::Instant;
 use quorate_model::{
     quorum::Nodes,
-    storage::{
-        RecordKey,
-        lost_range::{CORRUPTION_ADVICE, is_in_lost_range},
-    },
+    storage::{RecordKey, lost_range::CORRUPTION_ADVICE},
     versions::strong::apply,
 };
 use quorate_ring::MemberId;
@@ -122,7 +119,7 @@ fn propose(
     }
     if !cx.may_vote_in_paxos(&write.record_key) {
         let (name, key) = (cx.cluster.member_name(cx.cluster.me), &write.record_key);
-        let (message, advice) = if is_in_lost_range(&cx.cluster.gaps, key.bucket, key.token) {
+        let (message, advice) = if cx.copies().has_gap_at(key) {
             (format!("{name} cannot vote on key {key}"), CORRUPTION_ADVICE)
         } else {
             let message = format!(

@@ -84,7 +84,7 @@ impl DerivedTable for ToyTable {
         };
         match trigger {
             MaintenanceTrigger::Due | MaintenanceTrigger::Written => match &self.rebuild {
-                _ if !cx.cluster.gaps.is_empty() => {
+                _ if !cx.copies().gaps().is_empty() => {
                     NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF)
                 }
                 Rebuild::Clearing => {

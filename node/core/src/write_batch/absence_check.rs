@@ -51,7 +51,7 @@ impl LocalAbsenceScan {
     ) -> Option<Self> {
         let is_valid = keys.len() <= BATCH_WRITES_MAX
             && keys.is_sorted_by(|left, right| left < right && left.bucket == right.bucket);
-        let first = keys.first().filter(|_| is_valid && cx.replica.counts_for_read_quorum())?;
+        let first = keys.first().filter(|_| is_valid && cx.copies().is_directory_current(false))?;
         let range = StoreRange {
             start: first.store_key(),
             end: store_key_successor(&keys.last()?.store_key()),
@@ -89,7 +89,7 @@ impl LocalAbsenceScan {
         if let LocalWorkResult::ScanPage { records, more, .. } = notice {
             // Ignore the scan if the store has gaps: it misses lost records, which may be refilled soon.
             if let Ok(records) = records
-                && cx.cluster.gaps.is_empty()
+                && cx.copies().gaps().is_empty()
             {
                 let last = records.last().map(|(key, _)| key);
                 self.scanned = self.keys.partition_point(|(_, key)| !more || Some(key) <= last);
@@ -123,14 +123,9 @@ impl LocalAbsenceScan {
     /// call.
     pub(super) fn is_key_proven_absent(&self, cx: &mut Cx<'_>, position: usize) -> bool {
         let (key, store_key) = &self.keys[position];
-        cx.replica.counts_for_read_quorum()
+        cx.copies().is_directory_current(false)
             && cx.replica.is_key_absent_from_memory(key)
-            && cx.replica.range_trackers.is_certainly_absent(
-                &self.tracker,
-                &cx.cluster.gaps,
-                key,
-                store_key,
-            )
+            && cx.replica.is_certainly_absent(&self.tracker, key, store_key)
     }
 }
 

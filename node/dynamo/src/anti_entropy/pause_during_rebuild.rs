@@ -19,7 +19,7 @@ impl RebuildMonitor {
     }
 
     pub(super) fn is_rebuild_progressing(&self, cx: &Cx<'_>) -> bool {
-        !cx.replica.counts_for_read_quorum()
+        !cx.copies().is_directory_current(false)
             && self.0.is_some_and(|last| cx.now.mono < last + REBUILD_STALL_TIMEOUT)
     }
 }

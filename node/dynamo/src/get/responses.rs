@@ -7,10 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_model::{
-    storage::{
-        data_dir_identity::process_state::ProcessLifecycleState,
-        format::{self, Record},
-    },
+    storage::format::{self, Record},
     versions::VersionSet,
 };
 use quorate_ring::MemberId;
@@ -142,13 +139,15 @@ impl ReadCoordinator {
 
     /// Turns the record of the local replica into that replica's response.
     pub(super) fn local_response(&mut self, cx: &Cx<'_>, local: LocalRecord) -> FetchResult {
-        let alone = cx.replica.lifecycle() == ProcessLifecycleState::Isolated
-            && self.quorum.votes_needed() == 1;
-        let counts = cx.replica.counts_for_read_quorum() || alone;
+        let is_alone = self.quorum.votes_needed() == 1;
         match local {
-            LocalRecord::Absent => FetchResult::Copy { copy: FetchedCopy::Absent, counts },
+            LocalRecord::Absent => {
+                // In a gap, the store reports an absent key as unreadable.
+                let counts = cx.copies().is_directory_current(is_alone);
+                FetchResult::Copy { copy: FetchedCopy::Absent, counts }
+            }
             LocalRecord::Present(stored) => {
-                let counts = counts && !stored.record.suspect && !cx.replica.has_outdated_records();
+                let counts = cx.copies().may_serve_reads(is_alone) && !stored.record.suspect;
                 FetchResult::Copy { copy: FetchedCopy::Full(stored), counts }
             }
             LocalRecord::Unreadable => {

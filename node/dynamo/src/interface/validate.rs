@@ -38,7 +38,7 @@ use quorate_wire::{
 use twox_hash::xxhash3_64::{RawHasher, SecretBuffer};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::put::timestamp_and_expiry::WriteTimestamps;
+use crate::interface::timestamp_and_expiry::WriteTimestamps;
 
 /// How a write has reached this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -36,7 +36,7 @@ use quorate_runtime::{
 };
 use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, UpdateKind, WriteRequest};
 
-use crate::{interface::validate::EventualWrite, put::timestamp_and_expiry::ASSUME_RETRY_AFTER_MS};
+use crate::interface::{timestamp_and_expiry::ASSUME_RETRY_AFTER_MS, validate::EventualWrite};
 
 /// The initial backoff after an attempt is rejected for a stale ring epoch. It doubles each time.
 const STALE_RING_BACKOFF_MIN: Duration = Duration::from_millis(5);

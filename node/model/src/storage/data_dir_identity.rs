@@ -15,7 +15,6 @@
 
 mod incarnation_history;
 pub mod member_incarnations;
-pub mod process_state;
 
 use bytes::{BufMut as _, Bytes};
 use quorate_ring::{MemberId, NodeUuid};

@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_model::storage::{RecordKey, lost_range::LostTokenRange, scan::StoreRange};
+use quorate_model::storage::scan::StoreRange;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::record_location::Location;
@@ -101,15 +101,9 @@ impl RangeWriteTrackers {
         self.tracked_range_mut(tracker).is_some_and(|range| range.scanned_hashes.is_some())
     }
 
-    /// True if the store certainly lacks the key. The result is valid only until the next job runs. Keys must
-    /// be checked in ascending order.
-    pub fn is_certainly_absent(
-        &mut self,
-        tracker: &RangeWriteTracker,
-        gaps: &[LostTokenRange],
-        key: &RecordKey,
-        store_key: &Bytes,
-    ) -> bool {
+    /// True if the scan has not found the key, and it has not been written since. The result is valid only
+    /// until the next job runs. Keys must be checked in ascending order.
+    pub(super) fn is_unseen(&mut self, tracker: &RangeWriteTracker, store_key: &Bytes) -> bool {
         let Some(range) =
             self.tracked_range_mut(tracker).filter(|range| range.covers_key(store_key))
         else {
@@ -118,14 +112,12 @@ impl RangeWriteTrackers {
         range.cursor = store_key.clone();
         let hash = xxh3_64(store_key);
         let is_missed = |found: &Vec<u64>| found.binary_search(&hash).is_err();
-        // Scans do not report records lost to corruption, so keys in a gap need a point read.
-        let is_in_gap = gaps.iter().any(|gap| gap.overlaps(key.token, key.token));
         let is_written = range.written_hashes.contains(&hash);
-        range.scanned_hashes.as_ref().is_some_and(is_missed) && !is_written && !is_in_gap
+        range.scanned_hashes.as_ref().is_some_and(is_missed) && !is_written
     }
 
-    /// True if the key has not been written since before the scan. The conditions of
-    /// [`is_certainly_absent`](Self::is_certainly_absent) apply.
+    /// True if the key has not been written since before the scan. The result is valid only until the next
+    /// job runs. Keys must be checked in ascending order.
     pub fn is_unchanged_since_scan(
         &mut self,
         tracker: &RangeWriteTracker,

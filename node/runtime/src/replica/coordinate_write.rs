@@ -149,8 +149,7 @@ impl Replica {
             let gc_epoch = self.gc_epoch(location.key.token);
             self.counters.merge_last_delivered_hint(location, gc_epoch, intent);
         }
-        let is_suspect =
-            latest.may_lack_writes() && !self.corruptions.is_unrecoverable(&location.key);
+        let is_suspect = latest.may_lack_writes() && !self.copies.may_skip_recovery(&location.key);
         let state = match intent.base.take() {
             None if is_suspect && matches!(latest, LocalRecord::Unreadable) => {
                 return Err(Rejection::Unreadable);

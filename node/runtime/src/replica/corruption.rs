@@ -57,23 +57,11 @@ pub(super) struct CorruptionTracker {
     last_id: u64,
     by_location: BTreeMap<Location, TrackedCorruption>,
     by_id: BTreeMap<CorruptionId, Location>,
-    /// The lost token ranges that no other replica can restore. New writes there replace the lost records.
-    pub(super) unrecoverable: Vec<LostTokenRange>,
 }
 
 impl CorruptionTracker {
     pub(super) const fn new(capacity: usize) -> Self {
-        Self {
-            capacity,
-            last_id: 0,
-            by_location: BTreeMap::new(),
-            by_id: BTreeMap::new(),
-            unrecoverable: Vec::new(),
-        }
-    }
-
-    pub(super) fn is_unrecoverable(&self, key: &RecordKey) -> bool {
-        is_in_lost_range(&self.unrecoverable, key.bucket, key.token)
+        Self { capacity, last_id: 0, by_location: BTreeMap::new(), by_id: BTreeMap::new() }
     }
 
     pub(super) fn len(&self) -> usize {

@@ -7,10 +7,7 @@
 
 use quorate_model::{
     limits::Limits,
-    storage::{
-        Command,
-        data_dir_identity::{Identity, process_state::ProcessLifecycleState},
-    },
+    storage::{Command, data_dir_identity::Identity},
     versions::{ACTOR_EPOCHS_PER_RESERVATION, DotAllocator},
 };
 use quorate_ring::NodeUuid;
@@ -27,11 +24,6 @@ use super::{
 const TEMPORARY_UUID_EPOCH_LIMIT: u64 = u64::MAX / 2;
 
 impl Replica {
-    /// Records how far this process may act for its node. `peer_registration` decides that.
-    pub const fn set_lifecycle(&mut self, lifecycle: ProcessLifecycleState) {
-        self.lifecycle = lifecycle;
-    }
-
     /// Makes this replica allocate dots under a temporary node UUID, which only this process uses.
     pub fn use_temporary_uuid(&mut self, uuid: NodeUuid) {
         self.dot_allocator = DotAllocator::new(uuid, 1, TEMPORARY_UUID_EPOCH_LIMIT);
@@ -48,11 +40,6 @@ impl Replica {
     /// Returns the UUID under which this replica allocates dots now.
     pub const fn dot_uuid(&self) -> NodeUuid {
         self.dot_allocator.uuid()
-    }
-
-    /// Sets whether this node's data counts towards read quorums.
-    pub fn set_counts_for_read_quorum(&mut self, counts: bool) {
-        self.counts_for_reads = counts;
     }
 
     /// Adds a checkpoint (an incarnation) with the random number `nonce` to the data directory's identity.

@@ -41,7 +41,7 @@ impl Replica {
         // merge brings the state of all other replicas.
         let recovers = merge.repairs_corruption.is_some()
             && merge.repairs_corruption == self.corruptions.corruption_id_at(location);
-        let replaces_loss = || received.changed && self.corruptions.is_unrecoverable(&location.key);
+        let replaces_loss = || received.changed && self.copies.may_skip_recovery(&location.key);
         let suspect = entry.latest.may_lack_writes() && !recovers && !replaces_loss();
         if !received.changed && suspect == entry.latest.may_lack_writes() {
             return AwaitedStoreWrite::ForPendingWrites;

@@ -4,7 +4,6 @@ use bytes::Bytes;
 use quorate_model::storage::{
     RecordKey,
     format::{self, Record},
-    lost_range::LostTokenRange,
 };
 
 use super::{
@@ -15,22 +14,11 @@ use super::{
 use crate::message::{Message, RecordHash, ReplicaKeyState, RpcId, fetch_record::FetchReply};
 
 impl Replica {
-    /// True if any record may lack acknowledged writes: the store has lost its last commits, and the other
-    /// replicas have not sent their records yet.
-    pub fn has_outdated_records(&self) -> bool {
-        self.non_voting_gaps.contains(&LostTokenRange::WHOLE_STORE)
-    }
-
-    /// True if any of this replica's responses may lack writes, so that it does not count towards a quorum.
-    fn is_incomplete(&self) -> bool {
-        !self.counts_for_reads || self.has_outdated_records()
-    }
-
     /// Builds the response to a peer's read without reading the record, if that is known to have this hash.
     pub fn confirm_hash(&self, id: RpcId, key: &RecordKey, hash: RecordHash) -> Option<Message> {
         let reply = self.remembers_hash(key, hash).then(|| FetchReply {
             state: ReplicaKeyState::NotModified,
-            suspect: self.is_incomplete(),
+            suspect: !self.copies.may_serve_reads(false),
             digest: false,
             gc_epoch: self.gc_epoch_for_reads(key.token),
             accepted: false,
@@ -50,7 +38,7 @@ impl Replica {
         ReadReplyOptions { digest_threshold, cached_hash }: ReadReplyOptions,
         accepted: bool,
     ) -> Message {
-        let is_incomplete = self.is_incomplete();
+        let is_incomplete = !self.copies.may_serve_reads(false);
         let mut digest = false;
         let (state, suspect) = match local {
             LocalRecord::Absent => (ReplicaKeyState::Absent, is_incomplete),

@@ -69,7 +69,7 @@ impl Replica {
         let location = key.into();
         self.cache.summary(&location).is_some_and(|summary| summary.hash == hash)
             && !self.active_keys.contains_key(&location)
-            && !self.is_quarantining_records()
+            && self.copies.may_store()
     }
 
     /// Returns what the table of hashes should remember of a durable record that is not suspect.

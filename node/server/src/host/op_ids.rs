@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_dynamo::put::timestamp_and_expiry::send_time_in_op_id;
+use quorate_dynamo::interface::timestamp_and_expiry::send_time_in_op_id;
 use quorate_gossip::Instant;
 use quorate_wire::{OpIdAllocator, Request, Response};
 

@@ -5,35 +5,35 @@
 
 use std::time::Duration;
 
+use quorate_model::storage::data_dir_identity::member_incarnations::IncarnationTable;
 use quorate_ring::{ConfigVoter, NodeUuid, Phase};
 use quorate_runtime::context::Cx;
 
 use crate::{
     agreement::{ConfigAgreement, strong_version_floors::raise_version_floors},
-    data_directory::directory_state::DirectoryTrustState,
-    ring_changes::{rebalance::Rebalancer, reports::ProgressReports},
+    ring_changes::{reports::ProgressReports, transfer::queue::PlanProgress},
 };
 
 /// Proposes the next phase of the ring change once every participant has completed the current one.
 pub(crate) fn propose_next_phase(
     cx: &mut Cx<'_>,
     agreement: &mut ConfigAgreement,
-    directory: &DirectoryTrustState,
+    announced: &IncarnationTable,
     reports: &ProgressReports,
-    rebalancer: &Rebalancer,
+    own: PlanProgress,
 ) {
     let config = &cx.cluster.config;
     if config.phase == Phase::Stable || agreement.is_proposing() {
         return;
     }
     let replaced = joiners_with_replaced_data_dir(cx, reports);
-    if replaced.is_empty() && !is_phase_done(cx, reports, rebalancer) {
+    if replaced.is_empty() && !is_phase_done(cx, reports, own) {
         return agreement.reset_proposal_delay();
     }
     if !agreement.is_turn_to_propose(cx, Duration::ZERO) {
         return;
     }
-    let uuid = |node| reports.directory_uuid_of(cx, directory, node);
+    let uuid = |node| reports.directory_uuid_of(cx, announced, node);
     // An old owner may have lost its disk without this node's knowledge, so that the new owners lack its
     // versions. They assign versions from `Switched` on. The end of the change raises the floors again,
     // because a node of release 0.5.0 may have proposed the switch.
@@ -49,11 +49,10 @@ pub(crate) fn propose_next_phase(
 
 /// True if every participant has adopted the current phase, and has pulled its new ranges. A member that is
 /// being rebuilt must report like any other, but the change does not wait for its rebuild.
-fn is_phase_done(cx: &Cx<'_>, reports: &ProgressReports, rebalancer: &Rebalancer) -> bool {
+fn is_phase_done(cx: &Cx<'_>, reports: &ProgressReports, own: PlanProgress) -> bool {
     let needs_no_data = cx.cluster.config.phase != Phase::Moving;
     reports.participants().iter().all(|node| {
         if *node == cx.cluster.me {
-            let own = rebalancer.ring_change_progress(cx.cluster);
             return needs_no_data || own.done == own.total;
         }
         let report = reports.latest_report_from(*node);

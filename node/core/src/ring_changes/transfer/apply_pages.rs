@@ -147,12 +147,7 @@ impl PageApplier {
             cx.reject_stale_gc_epoch(self.source, key.token);
         }
         let mut merge = IncomingMerge::from_peer_record(decoded, row.record, gc_epoch);
-        merge.is_known_absent = cx.replica.range_trackers.is_certainly_absent(
-            &page.tracker,
-            &cx.cluster.gaps,
-            &key,
-            &row.key,
-        );
+        merge.is_known_absent = cx.replica.is_certainly_absent(&page.tracker, &key, &row.key);
         self.in_flight += 1;
         cx.submit_job_for_requester(
             JobRequester::BulkItem(self.handle, 0),

@@ -89,7 +89,7 @@ pub(crate) fn plan_ring_change_transfers(
             // Pull from non-owners first, while this node has no local records to hash for each pull.
             let is_owner =
                 placements.iter().any(|placement| old.owners(token, *placement).contains(source));
-            // The first owner sends the data and the others only what it lacks, so a sibling saves traffic.
+            // The first owner sends the data and the others only what it lacks, so prefer a local shard.
             (is_remote, is_owner, !source.shares_node_with(me))
         });
         transfers.extend(sources.into_iter().map(|source| TokenRangePull {

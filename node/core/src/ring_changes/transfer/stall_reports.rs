@@ -49,11 +49,12 @@ pub(crate) fn describe_stalled_plans(
     cluster: &Cluster,
     queue: &TransferQueue,
     is_rebuilding: bool,
+    has_gaps: bool,
 ) -> Vec<String> {
     let jobs = [
         ("transfer", TransferReason::RingChange, false),
         ("rebuild", TransferReason::Rebuild, is_rebuilding),
-        ("refill", TransferReason::Refill, !cluster.gaps.is_empty()),
+        ("refill", TransferReason::Refill, has_gaps),
     ];
     let sentences = jobs.into_iter().filter_map(|(job, reason, is_needed)| {
         let awaited = if is_needed && cluster.config.phase != Phase::Stable {

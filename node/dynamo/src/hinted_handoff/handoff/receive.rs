@@ -84,7 +84,7 @@ impl ReceiveHandoffOp {
         if self.pending_jobs > 0 {
             return self.next_wakeup();
         }
-        if !cx.local_copies_count_for_quorum() {
+        if !cx.copies().may_acknowledge() {
             self.reject_all(Limit::Unregistered);
         }
         let reply = HandoffReceipt {

@@ -21,7 +21,7 @@ use quorate_runtime::{
 use quorate_wire::BucketInfo;
 
 use super::*;
-use crate::{interface::validate::EventualWrite, put::timestamp_and_expiry::WriteTimestamps};
+use crate::interface::{timestamp_and_expiry::WriteTimestamps, validate::EventualWrite};
 
 /// Plans a sloppy write to two sites with N = 3 and R = 2, after `change` has modified it.
 fn plan(

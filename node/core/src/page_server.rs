@@ -2,6 +2,14 @@
 //!
 //! During a slow scan, a ring change may move records away, and the missing rows would look as if they had
 //! never been written. So the request's epoch, which is checked on arrival, is checked again after each scan.
+//!
+//! `local_page_read` fills one page from the store. `scan_rules` says for each kind of read what is scanned,
+//! when it is rejected, and what a row contains. To add a kind, add a variant to `RangeReadPurpose`, and its
+//! arms there.
+
+mod local_page_read;
+pub(crate) mod scan_rules;
+mod size_sampler;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +25,7 @@ use quorate_runtime::{
     },
 };
 
-use super::{
+use self::{
     local_page_read::{NextScan, PageRead},
     scan_rules::{DerivedTableStates, RangeReadConcurrencyPool, ScanRules},
 };
@@ -139,7 +147,7 @@ pub(crate) fn send_digest(cx: &mut Cx<'_>, receipt: DigestReplyAwaitingFsync) {
     if !receipt.fence.allows_request_epoch(&cx.cluster.config, receipt.epoch) {
         return cx.reject_stale_config_epoch(to, id);
     }
-    let page = Box::new(if cx.local_copies_count_for_quorum() {
+    let page = Box::new(if cx.copies().may_acknowledge() {
         Ok(receipt.page)
     } else {
         Err(PageRejection::Incomplete)

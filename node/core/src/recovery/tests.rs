@@ -2,9 +2,9 @@
 
 #![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of message")]
 
-use quorate_model::storage::data_dir_identity::{
-    member_incarnations::DataDirCheckResult, process_state::ProcessLifecycleState,
-};
+mod table;
+
+use quorate_model::storage::data_dir_identity::member_incarnations::DataDirCheckResult;
 use quorate_ring::{ClusterConfig, ConfigVoter, NodeUuid, RingEpoch};
 use quorate_runtime::{
     fixtures::{OWN_UUID, member_id},
@@ -62,7 +62,7 @@ fn config_with_uuid(config: &ClusterConfig, uuid: NodeUuid) -> ClusterConfig {
 #[test]
 fn node_serves_once_majority_accepts_its_data_dir() {
     let fixture = Fixture::new(3);
-    assert_eq!(fixture.node.shared.replica.lifecycle(), ProcessLifecycleState::Serving);
+    assert!(fixture.node.shared.replica.copies().may_serve_reads(false));
     assert!(fixture.counts_toward_quorums());
 }
 
@@ -300,10 +300,9 @@ fn lost_directory_is_rebuilt_before_serving() {
         assert_eq!(tokens.sum::<u128>(), 1 << 64, "everything n{member} has");
     }
     assert!(fixture.stored_record(&key).is_some());
-    let lifecycle = |fixture: &Fixture| fixture.node.shared.replica.lifecycle();
-    assert_eq!(lifecycle(&fixture), ProcessLifecycleState::Rebuilding);
+    assert!(fixture.node.state_view().is_rebuilding());
     fixture.adopt_config(&config_with_uuid(&suspending, OWN_UUID));
-    assert_eq!(lifecycle(&fixture), ProcessLifecycleState::Serving);
+    assert!(fixture.node.shared.replica.copies().may_serve_reads(false));
 }
 
 #[test]

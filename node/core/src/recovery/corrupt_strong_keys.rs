@@ -14,7 +14,7 @@ use quorate_gossip::Instant;
 use quorate_model::{
     storage::{
         RecordKey, format,
-        lost_range::{LostRangeChanges, LostTokenRange, is_in_lost_range},
+        lost_range::{LostRangeChanges, LostTokenRange},
     },
     versions::{VersionSet, strong::Round},
 };
@@ -34,7 +34,7 @@ use quorate_runtime::{
     scatter_gather::ScatterGather,
 };
 
-use super::resend_timer;
+use crate::strong::resend_timer;
 
 /// The time limit of one attempt. The next access to the key starts another attempt.
 const RECOVERY_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -141,7 +141,7 @@ impl RecoveryOp {
 
 /// Records the key's token as a gap, unless it lies in one already.
 fn open_gap(cx: &mut Cx<'_>, key: &RecordKey) {
-    if is_in_lost_range(&cx.cluster.gaps, key.bucket, key.token) {
+    if cx.copies().has_gap_at(key) {
         return;
     }
     let gap = LostTokenRange { first: key.token, last: key.token, bucket: Some(key.bucket) };

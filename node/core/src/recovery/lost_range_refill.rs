@@ -15,7 +15,7 @@
 //! its sources covers, before it reports its transfers as complete.
 //!
 //! Not decided here: what a gap is (`storage::lost_range`), and how one record is recovered
-//! (`corrupt_record_recovery`).
+//! (`corrupt_records`).
 
 mod recoverable_ranges;
 mod suspect_records;
@@ -37,6 +37,7 @@ use quorate_runtime::{
     effect::{
         internal_message::InternalEvent, observability_event::Event, outbox::AfterPersistAction,
     },
+    local_copies::LocalCopies,
     message::maintenance::LOST_RANGES_MAX,
     operation_table::{Operations, StepOutcome},
     replica::OpHandle,
@@ -45,8 +46,7 @@ use quorate_wire::{ConditionKind, LossReport, LostRange, NodeCondition};
 
 use self::{
     recoverable_ranges::{
-        LostRangesByReplica, difference, filter_lost_ranges, intersection, is_strong_bucket,
-        lost_ranges_with_no_peer_copy, union,
+        LostRangesByReplica, is_strong_bucket, lost_ranges_with_no_peer_copy, range_sets,
     },
     suspect_records::{RECOVERY_POLL_INTERVAL, RECOVERY_POLLS_MAX, SuspectRecordSweepOp},
 };
@@ -54,7 +54,7 @@ use crate::{
     agreement::strong_version_floors::raise_version_floors,
     ring_changes::transfer::{
         plan::{self, TokenRangePull, TransferReason},
-        queue::TransferQueue,
+        queue::{PlanProgress, TransferQueue},
     },
 };
 
@@ -93,16 +93,9 @@ pub(crate) struct LostRangeRefill {
     /// How many times pulls were repeated to avoid inheriting a gap, and when they may next be repeated.
     repeated_pulls: u32,
     next_pull_at: Option<Instant>,
-    /// Gaps that were seen before or opened by the refill itself, and so indicate no new data loss.
-    known_gaps: BTreeSet<LostTokenRange>,
-    /// The ranges that no source had completely in the last transfers; `None` until that is certain.
-    uncovered: Option<Vec<LostTokenRange>>,
-    /// The ranges that are known to be lost. Unlike `uncovered`, they outlast a new plan.
-    lost: Vec<LostTokenRange>,
     /// When the refill stops delaying a ring change; `None` while transfers make progress.
     delay_ends_at: Option<Instant>,
-    /// The ranges whose loss an operator has accepted, and the epoch in which that happened.
-    accepted_loss: Vec<LostTokenRange>,
+    /// The epoch in which an operator last accepted a loss.
     accepted_epoch: RingEpoch,
     /// The epoch in which this process found that the store has lost its last commits.
     lost_commits_epoch: Option<RingEpoch>,
@@ -112,7 +105,7 @@ pub(crate) struct LostRangeRefill {
 
 impl LostRangeRefill {
     /// Takes the next steps of the refill, and inherits the gaps of a ring change or a rebuild.
-    pub(super) fn drive(
+    pub(crate) fn drive(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
@@ -125,7 +118,7 @@ impl LostRangeRefill {
         self.restart_if_plan_outdated(cx, operations, queue);
         self.adopt_ranges_lost_at_sources(cx, queue, TransferReason::RingChange);
         self.adopt_ranges_lost_at_sources(cx, queue, TransferReason::Rebuild);
-        if cluster.gaps.is_empty() {
+        if cx.copies().gaps().is_empty() {
             return;
         }
         let is_transferring = !queue.remaining_sources(TransferReason::RingChange).is_empty()
@@ -136,19 +129,15 @@ impl LostRangeRefill {
         // A node that is not ready may not know all buckets yet, and would plan too few transfers.
         if !cluster.ready
             || is_lost_range_write_pending(cx)
-            || self.strong_loss_needs_new_config(cluster)
+            || self.strong_loss_needs_new_config(cx)
         {
             return;
         }
         let is_probe = matches!(self.step, RefillPhase::WaitingUntil(due) if due <= cx.now.mono);
         if is_probe || self.step == RefillPhase::Planning {
             self.step = if is_probe { RefillPhase::Probing } else { RefillPhase::Pulling };
-            queue.replace_plan(
-                cx,
-                operations,
-                TransferReason::Refill,
-                plan_transfers(cluster, is_probe),
-            );
+            let transfers = plan_transfers(cx, is_probe);
+            queue.replace_plan(cx, operations, TransferReason::Refill, transfers);
         }
         if matches!(self.step, RefillPhase::Pulling | RefillPhase::Probing) {
             self.drive_transfers(cx, operations, queue);
@@ -161,7 +150,7 @@ impl LostRangeRefill {
             let may_have_timed_out =
                 began + RECOVERY_POLL_INTERVAL * RECOVERY_POLLS_MAX <= cx.now.mono;
             if may_have_timed_out && !std::mem::replace(&mut self.has_repeated, true) {
-                self.restart(operations);
+                self.restart(cx, operations);
             }
         }
         let RefillPhase::Closing(complete_from) = self.step else {
@@ -173,37 +162,46 @@ impl LostRangeRefill {
         }
     }
 
-    /// True if reads must not switch to the new ring yet, because the old owners may still refill a gap in
-    /// the ranges that this node pulls.
-    pub(super) fn delays_ring_change(&self, cluster: &Cluster) -> bool {
+    /// Returns the progress of the ring change's transfers. The last one is not done while the old owners may
+    /// still refill a gap in the ranges that this node pulls, so that reads do not switch to the new ring.
+    pub(crate) fn ring_change_progress(
+        &self,
+        cluster: &Cluster,
+        copies: &LocalCopies,
+        queue: &TransferQueue,
+    ) -> PlanProgress {
+        let mut progress = queue.progress(TransferReason::RingChange);
+        if progress.done == progress.total && self.delays_ring_change(cluster, copies) {
+            progress.done = progress.done.saturating_sub(1);
+        }
+        progress
+    }
+
+    fn delays_ring_change(&self, cluster: &Cluster, copies: &LocalCopies) -> bool {
         cluster.config.phase == Phase::Moving
-            && !cluster.gaps.is_empty()
+            && !copies.gaps().is_empty()
             && self.delay_ends_at.is_none_or(|end| cluster.now.mono < end)
             && {
-                let open = difference(cluster, &cluster.gaps, &self.lost);
-                let is_new = is_pulled(cluster, TransferReason::RingChange);
-                !filter_lost_ranges(cluster, &open, &[], is_new).is_empty()
+                let sets = range_sets(cluster);
+                let open = sets.difference(copies.gaps(), copies.lost_ranges());
+                !sets.filter(&open, &[], is_pulled(cluster, TransferReason::RingChange)).is_empty()
             }
     }
 
     /// Forgets all progress, because this node's records are no longer trusted.
-    pub(super) fn reset(&mut self, operations: &mut Operations) {
-        self.restart(operations);
+    pub(super) fn reset(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) {
+        cx.replica.copies_mut().forget_refill();
+        self.restart(cx, operations);
         // Otherwise each quarantine would cause another configuration that ends old Paxos rounds.
         *self = Self { lost_commits_epoch: self.lost_commits_epoch, ..Self::default() };
     }
 
-    fn restart(&mut self, operations: &mut Operations) {
+    fn restart(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) {
         if let RefillPhase::Sweeping(sweep, _) = std::mem::take(&mut self.step) {
             operations.reschedule_or_remove(sweep, StepOutcome::Finished);
         }
-        self.uncovered = None;
+        cx.replica.copies_mut().repeat_pulls();
         self.blocking_node = None;
-    }
-
-    /// True unless the gap is a range that the store has newly lost.
-    pub(crate) fn is_known_lost_range(&self, gap: LostTokenRange) -> bool {
-        self.known_gaps.contains(&gap)
     }
 
     fn restart_if_plan_outdated(
@@ -214,39 +212,24 @@ impl LostRangeRefill {
     ) {
         let cluster = cx.cluster;
         let epoch = cluster.config.epoch;
-        if matches!(&self.planned_for, Some((of, gaps)) if *of == epoch && *gaps == cluster.gaps) {
+        let gaps = cx.copies().gaps();
+        if matches!(&self.planned_for, Some((of, planned)) if *of == epoch && planned == gaps) {
             return;
         }
-        self.planned_for = Some((epoch, cluster.gaps.clone()));
+        self.planned_for = Some((epoch, gaps.to_vec()));
         self.has_repeated = false;
         self.repeated_pulls = 0;
         self.delay_ends_at = None;
-        self.restart(operations);
+        self.restart(cx, operations);
         queue.cancel_plan(operations, TransferReason::Refill);
-        let (old, new): (Vec<LostTokenRange>, Vec<LostTokenRange>) =
-            cluster.gaps.iter().partition(|gap| self.is_known_lost_range(**gap));
+        let sets = range_sets(cluster);
+        let new = cx.replica.copies_mut().begin_refill(&sets);
         if new.contains(&LostTokenRange::WHOLE_STORE) {
             self.lost_commits_epoch.get_or_insert(epoch);
         }
-        self.known_gaps = cluster.gaps.iter().copied().collect();
-        cx.replica.unindexed_gaps =
-            intersection(cluster, &cx.replica.unindexed_gaps, &cluster.gaps);
-        queue.repeat_ring_change_transfers(operations, &union(cluster, &new, &[]));
-        // Findings about an earlier loss, and an operator's acceptance of it, do not apply to a new loss.
-        let unchanged = difference(cluster, &old, &new);
-        for ranges in [&mut self.lost, &mut self.accepted_loss] {
-            *ranges = intersection(cluster, ranges, &unchanged);
-        }
-        // A range without another replica counts as lost immediately.
-        self.lost = union(cluster, &self.lost, &lost_ranges_with_no_peer_copy(cluster));
-        self.push_lost_ranges_to_replica(cx, &self.lost);
-    }
-
-    /// Lets the replica accept writes in `unrecoverable`, and vote in the gaps that are known to be covered.
-    fn push_lost_ranges_to_replica(&self, cx: &mut Cx<'_>, unrecoverable: &[LostTokenRange]) {
-        cx.replica.set_unrecoverable_ranges(without_strong_buckets(cx.cluster, unrecoverable));
-        let uncertain = self.uncovered.as_ref().unwrap_or(&cx.cluster.gaps);
-        cx.replica.non_voting_gaps.clone_from(uncertain);
+        queue.repeat_ring_change_transfers(operations, &sets.union(&new, &[]));
+        let only_copies = lost_ranges_with_no_peer_copy(cx);
+        cx.replica.copies_mut().declare_lost(&sets, &only_copies);
     }
 
     /// Records as local gaps the ranges that no source had completely, and then lets the transfers complete.
@@ -267,7 +250,8 @@ impl LostRangeRefill {
         }
         let coverage = LostRangesByReplica::new(cx, reports);
         let uncovered = coverage.unrecoverable_ranges(is_pulled(cluster, reason));
-        let inherited = difference(cluster, &uncovered, &cluster.gaps);
+        let sets = range_sets(cluster);
+        let inherited = sets.difference(&uncovered, cx.copies().gaps());
         // Avoid inheriting a gap needlessly: in a strong bucket, gaps on two replicas count as data loss.
         let may_be_needless = !inherited.is_empty() && coverage.is_any_source_starting_up();
         if may_be_needless && self.repeated_pulls < STARTING_SOURCE_RETRIES_MAX {
@@ -278,16 +262,14 @@ impl LostRangeRefill {
             }
             return;
         }
-        cx.replica.unindexed_gaps = union(cluster, &cx.replica.unindexed_gaps, &uncovered);
+        let inherited = cx.replica.copies_mut().inherit(&sets, &uncovered);
         if !inherited.is_empty() {
-            self.known_gaps.extend(&inherited);
             let batch: Vec<_> = inherited.into_iter().map(LostTokenRange::put_marker).collect();
             let change = LostRangeChanges::from_write_batch(&batch);
             return cx.out.persist_node_state(batch, AfterPersistAction::Gaps(change));
         }
         if !uncovered.is_empty() && !coverage.is_any_source_starting_up() {
-            self.lost = union(cluster, &self.lost, &uncovered);
-            self.push_lost_ranges_to_replica(cx, &self.lost);
+            cx.replica.copies_mut().declare_lost(&sets, &uncovered);
         }
         queue.on_source_losses_recorded(reason);
     }
@@ -315,14 +297,14 @@ impl LostRangeRefill {
         let is_owned = is_pulled(cluster, TransferReason::Refill);
         let uncovered = coverage.unrecoverable_local_gaps(is_owned);
         let is_provisional = !uncovered.is_empty() && coverage.is_any_source_starting_up();
-        if is_provisional || self.uncovered.as_ref() == Some(&uncovered) {
+        if is_provisional || cx.copies().has_found_uncovered(&uncovered) {
             self.step = RefillPhase::WaitingUntil(cx.now.mono + SOURCE_PROBE_INTERVAL);
         } else if self.step == RefillPhase::Probing {
-            self.restart(operations);
+            self.restart(cx, operations);
         } else {
-            let formerly_lost = filter_lost_ranges(cluster, &self.lost, &[], is_owned);
-            self.lost.clone_from(&uncovered);
-            self.uncovered = Some(uncovered);
+            let formerly_lost =
+                range_sets(cluster).filter(cx.copies().lost_ranges(), &[], is_owned);
+            cx.replica.copies_mut().end_pulls(uncovered);
             self.start_suspect_record_sweep(cx, operations, &formerly_lost);
         }
     }
@@ -334,27 +316,28 @@ impl LostRangeRefill {
         operations: &mut Operations,
         formerly_lost: &[LostTokenRange],
     ) {
-        let cluster = cx.cluster;
+        let (cluster, copies, sets) = (cx.cluster, cx.copies(), range_sets(cx.cluster));
         // A node that becomes the only replica cannot recover records later. It has just merged all copies.
-        let alone = filter_lost_ranges(cluster, &cluster.gaps, &[], |bucket, token| {
+        let alone = sets.filter(copies.gaps(), &[], |bucket, token| {
             cluster.catalogue.placement(bucket).is_some_and(|placement| {
                 cluster.config.ring.owners(Token::new(token), placement)[..] == [cluster.me]
             })
         });
-        let lost = without_strong_buckets(cluster, &[&self.lost, formerly_lost, &alone].concat());
+        let lost =
+            sets.without_strong_buckets(&[copies.lost_ranges(), formerly_lost, &alone].concat());
         // A strong key may vote without a recovery only after an accepted loss has ended old Paxos rounds.
-        let ranges = union(cluster, &lost, &self.accepted_loss);
-        self.push_lost_ranges_to_replica(cx, &ranges);
-        let covered = difference(cluster, &cluster.gaps, &[&self.lost[..], &ranges].concat());
+        let ranges = sets.union(&lost, copies.accepted_loss());
+        let covered = sets.difference(copies.gaps(), &[copies.lost_ranges(), &ranges].concat());
+        let stays_open = sets.difference(copies.lost_ranges(), copies.accepted_loss());
+        cx.replica.copies_mut().abandon(&sets, &ranges);
         let is_owned = is_pulled(cluster, TransferReason::Refill);
-        let to_recover = filter_lost_ranges(cluster, &covered, &[], |bucket, token| {
+        let to_recover = sets.filter(&covered, &[], |bucket, token| {
             is_strong_bucket(cluster, Some(bucket)) && is_owned(bucket, token)
         });
         self.step = if ranges.is_empty() && to_recover.is_empty() {
             RefillPhase::Closing(cx.out.peek_io_id())
         } else {
             let handle = cx.out.new_op_handle();
-            let stays_open = difference(cluster, &self.lost, &self.accepted_loss);
             operations.register(
                 handle,
                 SuspectRecordSweepOp::new(handle, ranges, to_recover, stays_open, cx.now.mono),
@@ -366,9 +349,10 @@ impl LostRangeRefill {
     /// Replaces the stored gaps by the lost ranges that are not accepted. If the disk is full, the next call
     /// of `drive` tries again.
     fn clear_resolved_lost_ranges(&mut self, cx: &mut Cx<'_>) {
-        let before: BTreeSet<LostTokenRange> = cx.cluster.gaps.iter().copied().collect();
-        let after: BTreeSet<LostTokenRange> =
-            difference(cx.cluster, &self.lost, &self.accepted_loss).into_iter().collect();
+        let copies = cx.copies();
+        let before: BTreeSet<LostTokenRange> = copies.gaps().iter().copied().collect();
+        let after = range_sets(cx.cluster).difference(copies.lost_ranges(), copies.accepted_loss());
+        let after = BTreeSet::from_iter(after);
         let Some(&closed) = before.difference(&after).next() else {
             self.step = RefillPhase::WaitingUntil(cx.now.mono + SOURCE_PROBE_INTERVAL);
             return;
@@ -380,33 +364,30 @@ impl LostRangeRefill {
             RecordLossEvent::Gap(closed),
             batch,
         ));
-        self.known_gaps.extend(after);
+        cx.replica.copies_mut().narrow_gaps(after);
     }
 
     /// Begins to close the parts of `ranges` that are known to be lost. Repeating the call is harmless.
     pub(crate) fn accept_loss(
         &mut self,
-        cluster: &Cluster,
+        cx: &mut Cx<'_>,
         operations: &mut Operations,
         ranges: &[LostRange],
     ) -> LossReport {
-        let catalogue = &cluster.catalogue;
+        let (cluster, sets) = (cx.cluster, range_sets(cx.cluster));
         let to_gap = |range: &LostRange| {
             let bucket = Some(BucketId(range.bucket_id));
             LostTokenRange { bucket, ..LostTokenRange::new(range.first, range.last) }
         };
         let named: Vec<LostTokenRange> = ranges.iter().take(LOST_RANGES_MAX).map(to_gap).collect();
-        let accepted =
-            union(cluster, &self.accepted_loss, &intersection(cluster, &self.lost, &named));
-        if accepted != self.accepted_loss {
-            self.accepted_loss = accepted;
+        if cx.replica.copies_mut().accept_loss(&sets, &named) {
             self.accepted_epoch = cluster.config.epoch;
-            self.restart(operations);
+            self.restart(cx, operations);
         }
-        let lost = intersection(cluster, &self.lost, &cluster.gaps);
+        let lost = sets.intersection(cx.copies().lost_ranges(), cx.copies().gaps());
         let lost = lost.into_iter().filter_map(|gap| {
             Some(LostRange {
-                bucket: catalogue.name(gap.bucket?)?.to_owned(),
+                bucket: cluster.catalogue.name(gap.bucket?)?.to_owned(),
                 bucket_id: gap.bucket?.0,
                 first: gap.first,
                 last: gap.last,
@@ -414,7 +395,7 @@ impl LostRangeRefill {
         });
         LossReport {
             lost: lost.take(LOST_RANGES_MAX).collect(),
-            is_pending: !intersection(cluster, &cluster.gaps, &named).is_empty(),
+            is_pending: !sets.intersection(cx.copies().gaps(), &named).is_empty(),
         }
     }
 
@@ -423,17 +404,18 @@ impl LostRangeRefill {
     ///
     /// Lost commits need such a configuration too: the strong keys stay readable, so no recovery restores
     /// their promises.
-    fn strong_loss_needs_new_config(&self, cluster: &Cluster) -> bool {
+    fn strong_loss_needs_new_config(&self, cx: &Cx<'_>) -> bool {
+        let cluster = cx.cluster;
         let base = cluster.config.base_epoch;
         let is_fenced = |bucket| {
             self.accepted_epoch < base
                 && cluster.catalogue.version_floor(bucket).gc_epoch == base.get() << 32
         };
         let may_lack_promises = self.lost_commits_epoch.is_some_and(|epoch| base <= epoch)
-            && cluster.gaps.contains(&LostTokenRange::WHOLE_STORE)
+            && cx.copies().has_lost_commits()
             && cluster.catalogue.ids().any(|bucket| is_strong_bucket(cluster, Some(bucket)));
         may_lack_promises
-            || self.accepted_loss.iter().any(|gap| {
+            || cx.copies().accepted_loss().iter().any(|gap| {
                 is_strong_bucket(cluster, gap.bucket) && !gap.bucket.is_some_and(is_fenced)
             })
     }
@@ -443,28 +425,27 @@ impl LostRangeRefill {
         let cluster = cx.cluster;
         // A lost log keeps the node out of all reads, so it cannot wait for the end of a ring change.
         let may_propose = cluster.config.phase == Phase::Stable
-            || cluster.gaps.contains(&LostTokenRange::WHOLE_STORE)
+            || cx.copies().has_lost_commits()
                 && LOST_LOG_TAIL_GAP.is_enabled_at_version(cluster.cluster_format_version());
-        (may_propose && self.strong_loss_needs_new_config(cluster)).then(|| {
+        (may_propose && self.strong_loss_needs_new_config(cx)).then(|| {
             let note = format!("{} has lost records", cluster.member_name(cluster.me));
             raise_version_floors(cx, cluster.config.with_suspended_members(&[], note))
         })
     }
-
-    /// Returns the health condition of a node that has lost ranges.
-    pub(crate) fn health_condition(&self, cluster: &Cluster) -> Option<NodeCondition> {
-        (!self.lost.is_empty()).then(|| {
-            let name = cluster.member_name(cluster.me);
-            let message = format!(
-                "{name} has lost a key range to corruption, and too few replicas are intact to be sure of \
-                 its contents. Listings, strong keys and reads of absent keys in that range fail until you \
-                 run: quorate accept-loss {name}"
-            );
-            NodeCondition::warning(ConditionKind::DataLoss, message)
-        })
-    }
 }
 
+/// Returns the health condition of a node that has lost ranges.
+pub(crate) fn loss_condition(cluster: &Cluster, copies: &LocalCopies) -> Option<NodeCondition> {
+    (!copies.lost_ranges().is_empty()).then(|| {
+        let name = cluster.member_name(cluster.me);
+        let message = format!(
+            "{name} has lost a key range to corruption, and too few replicas are intact to be sure of \
+             its contents. Listings, strong keys and reads of absent keys in that range fail until you \
+             run: quorate accept-loss {name}"
+        );
+        NodeCondition::warning(ConditionKind::DataLoss, message)
+    })
+}
 /// Returns a predicate that is true if this node pulls a token of a bucket for `reason`.
 fn is_pulled(cluster: &Cluster, reason: TransferReason) -> impl Fn(BucketId, u64) -> bool + Copy {
     move |bucket, token| {
@@ -478,21 +459,17 @@ fn is_lost_range_write_pending(cx: &Cx<'_>) -> bool {
     cx.out.has_pending_store_write(|then| matches!(then, AfterPersistAction::Gaps(_)))
 }
 
-fn without_strong_buckets(cluster: &Cluster, ranges: &[LostTokenRange]) -> Vec<LostTokenRange> {
-    ranges.iter().copied().filter(|range| !is_strong_bucket(cluster, range.bucket)).collect()
-}
-
 /// Plans the transfers of each gap from the other replicas that serve reads of its bucket.
-fn plan_transfers(cluster: &Cluster, is_probe: bool) -> Vec<TokenRangePull> {
-    let catalogue = &cluster.catalogue;
-    let buckets: BTreeSet<_> = cluster.gaps.iter().map(|gap| gap.bucket).collect();
+fn plan_transfers(cx: &Cx<'_>, is_probe: bool) -> Vec<TokenRangePull> {
+    let (cluster, catalogue) = (cx.cluster, &cx.cluster.catalogue);
+    let buckets: BTreeSet<_> = cx.copies().gaps().iter().map(|gap| gap.bucket).collect();
     let mut transfers = Vec::new();
     for bucket in buckets {
         let placements = match bucket {
             Some(bucket) => catalogue.placement(bucket).into_iter().collect(),
             None => catalogue.distinct_placements(),
         };
-        let mut gaps = cluster.gaps.clone();
+        let mut gaps = cx.copies().gaps().to_vec();
         gaps.retain(|gap| gap.bucket == bucket);
         transfers.extend(plan::plan_lost_range_transfers(
             &cluster.ring,

@@ -13,14 +13,15 @@
 //! A zone's nodes may have been restored together. So with three or more zones, creating dots under the
 //! directory's uuid also requires a majority of the members in the other zones.
 //!
-//! The shards of a node are restored together too, so siblings are no witnesses: the majority for creating
-//! dots is one among the members on other nodes, and the other majorities must amount to whole nodes.
+//! The shards of a node are restored together too, so they do not vouch for each other: the majority for
+//! creating dots is one among the members on other nodes, and the other majorities must amount to whole
+//! nodes.
 //!
 //! If even one member rejects, the data directory was restored, rolled back or copied. The directory
 //! then gets a new uuid, which the cluster configuration does not name, and the node is rebuilt.
 //!
 //! Not decided here: which directories are rejected (`member_incarnations`), and how a member is rebuilt
-//! (`rebalance::node_rebuild`).
+//! (`node_rebuild`).
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -32,7 +33,6 @@ use quorate_model::storage::{
             DataDirAnnouncement, DataDirCheckResult, IncarnationTable, KnownIncarnation,
             META_INCARNATIONS_KEY,
         },
-        process_state::ProcessLifecycleState,
     },
 };
 use quorate_ring::{MemberId, NodeUuid, Shard};
@@ -42,14 +42,13 @@ use quorate_runtime::{
     effect::{
         internal_message::InternalEvent, observability_event::Event, outbox::AfterPersistAction,
     },
+    local_copies::Registration,
     message::{DataDirAnnounceResponse, Message, RpcId, TrafficClass, ring_change::RingMessage},
 };
 use quorate_wire::QuarantineReason;
 use rand::{RngExt as _, seq::SliceRandom as _};
 
-use crate::data_directory::directory_state::{
-    ANNOUNCE_INTERVAL, DirectoryTrustState, PeerRegistration, RegistrationState as State,
-};
+use crate::recovery::state::{ANNOUNCE_INTERVAL, PeerRegistration, Recovery};
 
 /// How often the process announces itself to members that have not responded.
 const RESEND_INTERVAL: Duration = Duration::from_millis(150);
@@ -126,7 +125,7 @@ impl PeerRegistration {
     }
 }
 
-impl DirectoryTrustState {
+impl Recovery {
     /// Decodes the stored table of the members' data directories, by which this node detects their rollbacks.
     pub(crate) fn restore_peer_incarnations(&mut self, incarnation_table: &[u8]) {
         self.registration.incarnation_table = IncarnationTable::from_bytes(incarnation_table);
@@ -140,9 +139,7 @@ impl DirectoryTrustState {
             return false;
         }
         self.registration.next_announce_at = now + RESEND_INTERVAL;
-        if let State::ChangingUuid { unstored } = &mut self.registration.state
-            && let Some(identity) = unstored.take()
-        {
+        if let Some(identity) = self.registration.unstored_identity.take() {
             self.store_new_identity(cx, *identity);
         }
         self.registration.incarnation_table.retain(|node| cx.cluster.is_known_node(node));
@@ -153,8 +150,8 @@ impl DirectoryTrustState {
                 || self.should_poll_peer_readiness(cx, **node)
         });
         let mut missing: Vec<MemberId> = missing.copied().collect();
-        let settled = self.registration.is_accepted_by_members()
-            && missing.iter().all(|node| !cx.cluster.is_up(*node));
+        let settled =
+            cx.copies().is_registered() && missing.iter().all(|node| !cx.cluster.is_up(*node));
         if settled {
             self.registration.next_announce_at = now + ANNOUNCE_INTERVAL;
             others.retain(|node| cx.cluster.gossip.is_neighbour(*node));
@@ -180,8 +177,7 @@ impl DirectoryTrustState {
     /// Schedules the next registration timeout soon, as long as the cluster configuration does not
     /// list the UUID of this node's data directory.
     pub(crate) fn announce_soon_if_not_in_config(&mut self, cx: &Cx<'_>) {
-        let named = cx.cluster.config.voter_data_dir_id(cx.cluster.me);
-        if cx.must_rebuild_local_data() || named == Some(NodeUuid::ANY) {
+        if cx.copies().must_rebuild() || cx.copies().awaits_naming() {
             self.announce_soon(cx);
         }
     }
@@ -198,7 +194,7 @@ impl DirectoryTrustState {
         let now = cx.now.mono;
         let written = cx.replica.store_write_count();
         let registration = &mut self.registration;
-        if now < registration.incarnation_due || !registration.may_serve() {
+        if now < registration.incarnation_due || !cx.copies().is_registered_in_site() {
             return;
         }
         registration.incarnation_due = now + ANNOUNCE_INTERVAL;
@@ -269,7 +265,7 @@ impl DirectoryTrustState {
             nonce,
             verdict,
             epoch: cx.cluster.config.epoch,
-            counts_for_reads: cx.replica.counts_for_read_quorum(),
+            counts_for_reads: cx.copies().is_directory_current(false),
         });
         let (version, durable) = &mut self.registration.table_versions;
         *version += u64::from(has_changed);
@@ -381,8 +377,7 @@ impl DirectoryTrustState {
     /// configuration lists no directory UUID for this node yet, the current directory may be an
     /// empty replacement, so the node is rebuilt.
     fn on_directory_mismatch(&mut self, cx: &mut Cx<'_>) {
-        let named = cx.cluster.config.voter_data_dir_id(cx.cluster.me);
-        if named == Some(NodeUuid::ANY) && !cx.replica.data_dir_identity().rebuilding {
+        if cx.copies().awaits_naming() && !cx.replica.data_dir_identity().rebuilding {
             self.set_rebuilding(cx, true);
         }
     }
@@ -406,74 +401,47 @@ impl DirectoryTrustState {
         let up = others.iter().filter(|node| cx.cluster.is_up(**node));
         let all = up.clone().all(|node| registration.confirmed_by.contains(node));
         let current = registration.newest_epoch <= cx.cluster.config.epoch;
-        let accepts =
-            registration.is_accepted_by_members() || (majority && current && (all || waited));
-        // A directory that the configuration does not name may be an empty replacement.
-        let is_named = cx.cluster.config.voter_data_dir_id(cx.cluster.me)
-            == Some(cx.replica.data_dir_identity().uuid);
+        let accepts = cx.copies().is_registered() || (majority && current && (all || waited));
         let in_site = cx
             .cluster
             .has_local_site_majority(|node| node == cx.cluster.me || has_confirmed(&&node));
-        let accepts_in_site = in_site && is_named && current && (all || waited);
-        let may_allocate_dots = registration.may_allocate_dots(cx, &witnesses(cx));
-        let state = &mut self.registration.state;
-        match state {
-            State::ChangingUuid { .. } | State::Complete => {}
-            _ if accepts && may_allocate_dots => {
-                *state = State::Complete;
-                cx.replica.use_stored_uuid();
-            }
-            _ if accepts => *state = State::Accepted,
-            State::Pending if accepts_in_site => *state = State::AcceptedInSite,
-            State::Pending | State::AcceptedInSite | State::Accepted => {}
+        // A directory that the configuration does not name may be an empty replacement.
+        let accepts_in_site = in_site && cx.copies().is_named() && current && (all || waited);
+        let level = if accepts && registration.may_allocate_dots(cx, &witnesses(cx)) {
+            Registration::Complete
+        } else if accepts {
+            Registration::Accepted
+        } else if accepts_in_site {
+            Registration::AcceptedInSite
+        } else {
+            Registration::Pending
+        };
+        if cx.replica.copies_mut().confirm(level) && level == Registration::Complete {
+            cx.replica.use_stored_uuid();
         }
-        self.update_node_lifecycle_state(cx);
+        self.settle_copies(cx);
     }
 
-    /// Recomputes the node's `ProcessLifecycleState` state, and tells the replica whether its copies count
-    /// for quorums.
-    pub(crate) fn update_node_lifecycle_state(&mut self, cx: &mut Cx<'_>) {
-        let quarantined = cx.replica.is_quarantining_records();
-        let rebuilding =
-            cx.must_rebuild_local_data() || self.registration.is_changing_uuid() || quarantined;
-        let accepted = self.registration.is_accepted_by_members();
-        // If the configuration does not list this data directory's UUID, the directory may be an empty
-        // replacement for a lost one. The node must then not serve while it is cut off from the members.
-        let uuid = cx.replica.data_dir_identity().uuid;
-        let is_named = cx.cluster.config.voter_data_dir_id(cx.cluster.me) == Some(uuid);
-        let waited = self.registration.started_at + cx.limits.registration_wait <= cx.now.mono;
-        let lifecycle = if quarantined {
-            ProcessLifecycleState::Quarantining
-        } else if rebuilding && !accepted && !waited {
-            // Do not start a rebuild before the members respond: a newer configuration may show it
-            // as complete.
-            ProcessLifecycleState::Unregistered
-        } else if rebuilding {
-            ProcessLifecycleState::Rebuilding
-        } else if accepted {
-            ProcessLifecycleState::Serving
-        } else if self.registration.may_serve() {
-            ProcessLifecycleState::ServingSite
-        } else if waited && is_named {
-            ProcessLifecycleState::Isolated
-        } else {
-            ProcessLifecycleState::Unregistered
-        };
-        cx.replica.set_lifecycle(lifecycle);
-        let counts = self.registration.may_serve() && !rebuilding;
-        let begins = counts && !cx.replica.counts_for_read_quorum();
-        cx.replica.set_counts_for_read_quorum(counts);
-        if cx.local_copies_count_for_quorum() {
-            cx.out.release_delayed_acks();
-        }
-        if begins {
+    /// Tells the local copies that the configuration or the directory's identity has changed.
+    pub(crate) fn relist_copies(cx: &mut Cx<'_>) {
+        let identity = *cx.replica.data_dir_identity();
+        cx.replica.copies_mut().relist(&cx.cluster.config, cx.cluster.me, &identity);
+    }
+
+    /// Derives the state of the data directory, and releases the work that has waited for it.
+    pub(crate) fn settle_copies(&mut self, cx: &mut Cx<'_>) {
+        let has_waited = self.registration.started_at + cx.limits.registration_wait <= cx.now.mono;
+        if cx.replica.copies_mut().settle(has_waited) {
             self.schedule_redundant_record_purge();
+        }
+        if cx.copies().may_acknowledge() {
+            cx.out.release_delayed_acks();
         }
     }
 
     /// Handles a member's rejection of this data directory: gives it a new uuid and quarantines its records.
     fn on_directory_rejected(&mut self, cx: &mut Cx<'_>, reason: &'static str) {
-        if self.registration.is_changing_uuid() {
+        if cx.copies().registration() == Registration::Rejected {
             return;
         }
         let before = *cx.replica.data_dir_identity();
@@ -482,15 +450,15 @@ impl DirectoryTrustState {
         let uuid = cx.rng.random();
         // No dot may be created under the old uuid any more, and the new one is not on disk yet.
         cx.replica.use_temporary_uuid(NodeUuid::new(temporary));
+        cx.replica.copies_mut().reject();
         let registration = &mut self.registration;
-        registration.state = State::ChangingUuid { unstored: None };
         registration.confirmed_by.clear();
         registration.previous_uuid = Some(before.uuid);
         let identity = before.with_new_uuid(NodeUuid::new(uuid));
         cx.out.emit_urgent_internal_event(InternalEvent::DirectoryRejected);
         self.begin_quarantine(cx, QuarantineReason::RolledBack);
         self.store_new_identity(cx, identity);
-        self.update_node_lifecycle_state(cx);
+        self.settle_copies(cx);
     }
 
     fn store_new_identity(&self, cx: &mut Cx<'_>, identity: Identity) {
@@ -505,7 +473,9 @@ impl DirectoryTrustState {
         self.registration.stored_identity = identity;
         if has_new_uuid {
             cx.replica.replace_identity(identity);
-            self.registration.state = State::Pending;
+            cx.replica.copies_mut().register_again();
+            Self::relist_copies(cx);
+            self.registration.unstored_identity = None;
             self.registration.started_at = cx.now.mono;
             self.quarantine.on_quarantine_start_stored();
         }
@@ -517,32 +487,33 @@ impl DirectoryTrustState {
         for node in others {
             self.announce_directory(cx, node);
         }
-        self.update_node_lifecycle_state(cx);
+        self.settle_copies(cx);
     }
 
     /// Handles a failed write of the data directory's identity (disk full). Retries after a pause if
     /// the uuid has changed; other changes can wait.
     pub(crate) fn on_identity_write_disk_full(&mut self, cx: &Cx<'_>, identity: Identity) {
         if identity.uuid != self.registration.stored_identity.uuid
-            && let State::ChangingUuid { unstored } = &mut self.registration.state
+            && cx.copies().registration() == Registration::Rejected
         {
-            *unstored = Some(Box::new(identity));
+            self.registration.unstored_identity = Some(Box::new(identity));
             self.announce_soon(cx);
         }
     }
 
     pub(crate) fn set_rebuilding(&mut self, cx: &mut Cx<'_>, rebuilding: bool) {
-        if self.registration.is_changing_uuid() {
+        if cx.copies().registration() == Registration::Rejected {
             // The data directory's new identity, which says that the node is being rebuilt, is being
             // stored. Do not overwrite it with the old identity.
             return;
         }
         let identity = cx.replica.set_rebuilding(rebuilding);
+        Self::relist_copies(cx);
         cx.out.persist_node_state(
             vec![identity.to_store_write()],
             AfterPersistAction::Identity(identity),
         );
-        self.update_node_lifecycle_state(cx);
+        self.settle_copies(cx);
     }
 
     /// Checks the registration again, because a new cluster configuration may have other members.

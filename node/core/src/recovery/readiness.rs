@@ -7,16 +7,16 @@
 //!
 //! Not decided here: whether a process is registered (`registration`).
 
-use quorate_ring::{MemberId, NodeUuid};
+use quorate_ring::MemberId;
 use quorate_runtime::{cluster::has_formed, context::Cx};
 
-use crate::data_directory::directory_state::DirectoryTrustState;
+use crate::recovery::state::Recovery;
 
 /// If a majority is up but its copies do not count for reads yet, the node reports ready after this
 /// many times `registration_wait`. It cannot wait for rebuilds of members, which may take much longer.
 const READY_TIMEOUT_FACTOR: u32 = 5;
 
-impl DirectoryTrustState {
+impl Recovery {
     /// True if the starting node may report that it is ready: quorum reads can succeed, or its wait
     /// has timed out.
     pub(crate) fn may_report_ready(&self, cx: &Cx<'_>) -> bool {
@@ -25,15 +25,14 @@ impl DirectoryTrustState {
         }
         let wait = cx.limits.registration_wait;
         let waited = |wait| self.registration.started_at + wait <= cx.now.mono;
-        let is_bootstrapping =
-            cx.cluster.config.voter_data_dir_id(cx.cluster.me) == Some(NodeUuid::ANY);
+        let copies = cx.copies();
         let is_registered =
-            self.registration.may_serve() && (!is_bootstrapping || cx.must_rebuild_local_data());
+            copies.is_registered_in_site() && (!copies.awaits_naming() || copies.must_rebuild());
         let registration = &self.registration;
         let counts = |node: &MemberId| registration.serving_reads.contains(node);
         let has_quorum = is_registered
             && cx.has_sampled_clock_majority()
-            && Self::is_ring_or_site_majority(cx, counts, cx.replica.counts_for_read_quorum());
+            && Self::is_ring_or_site_majority(cx, counts, cx.copies().is_directory_current(false));
         let has_confirmed = |node: &MemberId| registration.confirmed_by.contains(node);
         let lacks_majority =
             waited(wait) && !Self::is_ring_or_site_majority(cx, has_confirmed, true);

@@ -1,9 +1,6 @@
-//! The state of this node's data directory: its registration with the members, and the quarantine of
-//! its records.
+//! The progress of each stage of recovery. The other modules of this folder act on it.
 //!
-//! The sibling modules `peer_registration`, `formation`, `readiness`, `gc_epochs`, `stale_data_quarantine`
-//! and `quarantine_count` act on this state. A rebuild needs decisions of the members, so
-//! `rebalance::node_rebuild` carries it out.
+//! Whether the copies may count is not stored here, but in `LocalCopies`.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -21,41 +18,39 @@ use quorate_ring::{MemberId, NodeUuid, RingEpoch};
 use quorate_runtime::replica::Replica;
 use quorate_wire::QuarantineReason;
 
-/// Whether this node's data directory can be trusted, and the state of its recovery if it cannot.
+use crate::recovery::{corrupt_records::CorruptionTotals, lost_range_refill::LostRangeRefill};
+
+/// The work in progress that detects and repairs the loss of this node's copies.
 #[derive(Debug)]
-pub(crate) struct DirectoryTrustState {
+pub(crate) struct Recovery {
     pub(super) registration: PeerRegistration,
     pub(super) quarantine: QuarantineProgress,
     pub(super) quarantine_count: QuarantineCounter,
     /// The cluster configurations that are being written to disk, and whose adoption will raise all of this
     /// node's GC epochs. The value is true if the configuration also begins a quarantine.
     pub(super) pending_suspensions: LiteMap<RingEpoch, bool>,
+    /// The epoch for which a rebuild was planned.
+    pub(super) rebuild_planned_for: Option<RingEpoch>,
+    pub(crate) refill: LostRangeRefill,
+    pub(crate) corruption_totals: CorruptionTotals,
 }
 
-impl DirectoryTrustState {
+impl Recovery {
     pub(crate) fn new(identity: Identity, now: Instant) -> Self {
         Self {
             registration: PeerRegistration::new(identity, IncarnationTable::default(), now),
             quarantine: QuarantineProgress::new(now),
             quarantine_count: QuarantineCounter::new(),
             pending_suspensions: LiteMap::new(),
+            rebuild_planned_for: None,
+            refill: LostRangeRefill::default(),
+            corruption_totals: CorruptionTotals::default(),
         }
     }
 
-    /// True once enough members have confirmed that this node's data directory is no copy or rollback.
-    pub(crate) const fn is_accepted_by_members(&self) -> bool {
-        self.registration.is_accepted_by_members()
-    }
-
-    /// The uuid of the data directory that a member last announced.
-    pub(crate) fn last_announced_uuid(&self, node: MemberId) -> Option<NodeUuid> {
-        self.registration.incarnation_table.latest_data_dir_uuid(node)
-    }
-
-    /// Returns the uuid of a member's data directory, if the member has never announced another
-    /// one.
-    pub(crate) fn member_uuid_if_never_changed(&self, node: MemberId) -> Option<NodeUuid> {
-        self.registration.incarnation_table.sole_data_dir_uuid(node)
+    /// Returns the data directories that the members have announced.
+    pub(crate) const fn announced_directories(&self) -> &IncarnationTable {
+        &self.registration.incarnation_table
     }
 
     /// The uuid of this node's data directory, as stored on disk.
@@ -79,31 +74,12 @@ impl DirectoryTrustState {
 /// directory that is written to gets a new checkpoint (incarnation), by which members detect rollbacks.
 pub(crate) const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How far the members trust this process. The state advances in this order, and may skip steps. From any
-/// state, a member's rejection leads to `ChangingUuid`, which is followed by `Pending`.
-#[derive(Debug)]
-pub(crate) enum RegistrationState {
-    /// Too few members have confirmed the data directory, so the responses of this process do not count.
-    Pending,
-    /// A majority of this node's site has confirmed the data directory, which lets the site work alone.
-    AcceptedInSite,
-    /// A majority of the voters, counting this node, has confirmed the data directory. The process may vote.
-    Accepted,
-    /// A majority of the *other* members has confirmed it too, and of those in other zones. The process now
-    /// creates dots under the directory's uuid instead of a temporary one.
-    Complete,
-    /// A member has rejected the data directory, and its new uuid is being written to disk.
-    ChangingUuid {
-        /// The new identity, if the write has to be repeated because the disk was full.
-        unstored: Option<Box<Identity>>,
-    },
-}
-
 /// The progress of the startup check in which other members confirm (register) that this node's
 /// data directory is no copy or rollback.
 #[derive(Debug)]
 pub(crate) struct PeerRegistration {
-    pub(crate) state: RegistrationState,
+    /// The new identity of a rejected directory, if its write has to be repeated because the disk was full.
+    pub(crate) unstored_identity: Option<Box<Identity>>,
     pub(crate) incarnation_table: IncarnationTable,
     /// Change counters of `incarnation_table`: that of the table in memory, and that of the table on disk.
     pub(crate) table_versions: (u64, u64),
@@ -136,7 +112,7 @@ impl PeerRegistration {
         now: Instant,
     ) -> Self {
         Self {
-            state: RegistrationState::Pending,
+            unstored_identity: None,
             incarnation_table,
             table_versions: (0, 0),
             stored_identity: identity,
@@ -156,19 +132,6 @@ impl PeerRegistration {
 
     pub(crate) const fn next_timeout(&self) -> Instant {
         self.next_announce_at
-    }
-
-    pub(crate) const fn is_accepted_by_members(&self) -> bool {
-        matches!(self.state, RegistrationState::Accepted | RegistrationState::Complete)
-    }
-
-    pub(crate) const fn is_changing_uuid(&self) -> bool {
-        matches!(self.state, RegistrationState::ChangingUuid { .. })
-    }
-
-    /// True if a majority of the ring or of this site has confirmed the data directory, so it may serve.
-    pub(crate) const fn may_serve(&self) -> bool {
-        self.is_accepted_by_members() || matches!(self.state, RegistrationState::AcceptedInSite)
     }
 
     /// Returns the size of a majority of the `others` other members. Any two such majorities overlap, so one

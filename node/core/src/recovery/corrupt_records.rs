@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use quorate_dynamo::get::ReadOp;
-use quorate_model::storage::lost_range::is_in_lost_range;
 use quorate_runtime::{
     context::Cx,
     effect::observability_event::Event,
@@ -14,7 +13,7 @@ use quorate_runtime::{
     replica::{Corruption, Job, JobRequester},
 };
 
-use crate::strong::corruption_recovery::RecoveryOp;
+use crate::recovery::corrupt_strong_keys::RecoveryOp;
 
 /// How long a recovery waits for the responses of all other replicas.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,7 +42,7 @@ pub(crate) fn recover(
     if is_hint || matches!(corruption, Corruption::Unreadable(_)) {
         totals.found += u64::from(!cx.replica.is_key_unrecoverable(record_key));
         // A lost range (gap) is reported once instead of per key, because it may contain any number of keys.
-        if is_hint || !is_in_lost_range(&cx.cluster.gaps, record_key.bucket, record_key.token) {
+        if is_hint || !cx.copies().has_gap_at(record_key) {
             cx.out.emit_event(Event::CorruptRecord { key: record_key.clone() });
         }
     } else if cx.replica.is_key_unrecoverable(record_key) {

@@ -19,7 +19,7 @@ use quorate_runtime::{
     },
 };
 
-use crate::{node::fixture::Fixture, queries::scan_rules::RangeReadConcurrencyPool};
+use crate::{node::fixture::Fixture, page_server::scan_rules::RangeReadConcurrencyPool};
 
 fn full_range_read(kind: RangeReadPurpose) -> ReadRange {
     ReadRange::new(kind, StoreRange::default(), 1_000)
@@ -100,10 +100,11 @@ fn config_change_rejects_range_read_only_if_it_asks_for_epoch_check() {
 fn range_read_reports_records_lost_during_its_scan() {
     let (mut fixture, reads) = quorum_reads();
     let mut read_with_loss = |read: &ReadRange| {
-        fixture.node.shared.cluster.gaps.clear();
+        let gap = LostTokenRange::new(7, 9);
+        fixture.node.shared.replica.copies_mut().close_gap(gap);
         fixture.hold_disk_completions();
         fixture.receive_range_read(2, read);
-        fixture.node.shared.cluster.gaps.push(LostTokenRange::new(7, 9));
+        fixture.node.shared.replica.copies_mut().open_gap(gap);
         fixture.release_disk_completions();
         fixture.take_sent_pages().remove(0)
     };

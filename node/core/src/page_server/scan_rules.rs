@@ -1,7 +1,5 @@
 //! Defines for each kind of range read what is scanned, when the read is rejected, and what a row contains.
 
-use std::ops::RangeInclusive;
-
 use bytes::Bytes;
 use quorate_model::{
     gc_epoch::GcEpoch,
@@ -175,10 +173,9 @@ pub(super) fn position_before_gap(cx: &Cx<'_>, request: &ReadRange) -> Option<Re
     else {
         return None;
     };
-    let (first, last) = request.keys.token_range().into_inner();
-    let gaps = cx.cluster.gaps.iter().filter(|gap| gap.affects_bucket(bucket));
-    let token = gaps.filter(|gap| gap.overlaps(first, last)).map(|gap| gap.first).min()?;
-    (first < token).then(|| RecordKey::new(token, bucket, Bytes::new()))
+    let tokens = request.keys.token_range();
+    let token = cx.copies().gaps_in(Some(bucket), &tokens).map(|gap| gap.first).min()?;
+    (*tokens.start() < token).then(|| RecordKey::new(token, bucket, Bytes::new()))
 }
 
 /// Fails if this node may be missing rows that the caller would assume were never written.
@@ -195,14 +192,14 @@ pub(super) fn check_no_rows_missing(
         | RangeReadPurpose::Quarantine => None,
         // The reply only confirms the records that are present, so missing ones are harmless.
         RangeReadPurpose::Digest { .. } => {
-            (!cx.local_copies_count_for_quorum()).then_some(PageRejection::Incomplete)
+            (!cx.copies().may_acknowledge()).then_some(PageRejection::Incomplete)
         }
-        _ if !cx.replica.counts_for_read_quorum() => Some(PageRejection::Incomplete),
+        _ if !cx.copies().is_directory_current(false) => Some(PageRejection::Incomplete),
         RangeReadPurpose::Keys { .. }
         | RangeReadPurpose::Records { .. }
         | RangeReadPurpose::Items { .. }
         | RangeReadPurpose::Sizes { .. }
-            if overlaps_lost_range(cx, bucket, &request.keys.token_range()) =>
+            if !cx.copies().may_prove_absence(bucket, &request.keys.token_range()) =>
         {
             Some(PageRejection::Gap)
         }
@@ -219,9 +216,8 @@ pub(super) fn check_no_rows_missing(
             Some(PageRejection::IndexBuilding)
         }
         RangeReadPurpose::Index(id) => {
-            let mut gaps = cx.replica.unindexed_gaps.iter();
-            gaps.any(|gap| sources.indexes.is_bucket_affected(*id, *gap))
-                .then_some(PageRejection::Gap)
+            let affects_index = |gap| sources.indexes.is_bucket_affected(*id, gap);
+            (!cx.copies().may_query_index(affects_index)).then_some(PageRejection::Gap)
         }
         RangeReadPurpose::Changes(log) => {
             // A consumer that starts or must resync needs a snapshot of the records, not just the log.
@@ -230,33 +226,18 @@ pub(super) fn check_no_rows_missing(
             });
             let needs_records = !follows || !request.keys.is_empty();
             let tokens = log.interest.first..=log.interest.last;
-            (needs_records && overlaps_lost_range(cx, bucket, &tokens))
+            (needs_records && !cx.copies().may_prove_absence(bucket, &tokens))
                 .then_some(PageRejection::Gap)
         }
     };
     rejection.map_or(Ok(()), Err)
 }
 
-/// True if the store has lost a block that overlaps `tokens`, in `bucket` or, if `None`, in any bucket.
-pub(super) fn overlaps_lost_range(
-    cx: &Cx<'_>,
-    bucket: Option<BucketId>,
-    tokens: &RangeInclusive<u64>,
-) -> bool {
-    let mut gaps = cx.cluster.gaps.iter();
-    gaps.any(|gap| {
-        gap.overlaps(*tokens.start(), *tokens.end())
-            && bucket.is_none_or(|bucket| gap.affects_bucket(bucket))
-    })
-}
-
 /// Returns the parts of a transfer's range in which this node may be missing records.
 pub(super) fn ranges_missing_records(cx: &Cx<'_>, request: &ReadRange) -> MissingRanges {
-    let (first, last) = request.keys.token_range().into_inner();
-    let gaps = cx.cluster.gaps.iter().copied();
     MissingRanges {
-        gaps: gaps.filter(|gap| gap.overlaps(first, last)).collect(),
-        is_incomplete: !cx.replica.counts_for_read_quorum(),
+        gaps: cx.copies().gaps_in(None, &request.keys.token_range()).collect(),
+        is_incomplete: !cx.copies().is_directory_current(false),
     }
 }
 

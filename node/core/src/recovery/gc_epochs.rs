@@ -17,43 +17,54 @@ use quorate_runtime::{
 };
 use quorate_wire::QuarantineReason;
 
-use crate::data_directory::directory_state::DirectoryTrustState;
+use crate::recovery::state::Recovery;
 
-impl DirectoryTrustState {
-    /// Handles a peer's rejection of our records because its GC epoch is higher. Adopts that GC epoch if this
-    /// is safe.
-    ///
-    /// It is safe if this node knows the cluster configuration that the GC epoch belongs to, and
-    /// no tombstone was purged while this node was out of the ring. It is also safe after this
-    /// node has lost or quarantined its data directory: GC pauses until the rebuild ends, and all
-    /// its present records arrived after the loss.
-    pub(crate) fn adopt_peer_gc_epoch(&self, cx: &mut Cx<'_>, slot: u8, gc_epoch: GcEpoch) {
-        // Keep the old GC epoch while our records may still be outdated.
-        if !self.is_accepted_by_members() || cx.replica.is_quarantining_records() {
-            return;
-        }
-        // A full disk also keeps this node from adopting a configuration that suspends a member. It may
-        // still use that GC epoch, unless tombstones were purged in a ring that it does not know.
-        if gc_epoch.last_gc_ring_epoch() <= cx.cluster.config.epoch {
-            cx.replica.gc_epochs.record_peer_epoch(slot, gc_epoch);
-        }
-        if cx.cluster.config.epoch < gc_epoch.ring_epoch() {
-            return;
-        }
-        let may_adopt = cx.replica.gc_epochs.may_adopt_peer_epoch(gc_epoch);
-        // Tombstones in this key range may have been purged while this node was out of the ring.
-        if !may_adopt {
-            return cx.replica.gc_epochs.mark_slot_data_stale(slot);
-        }
-        if gc_epoch <= cx.replica.gc_epochs.epoch_of_slot(slot) {
-            return;
-        }
-        // Every rejected request reports the GC epoch again until it is durable here. Writing it each time
-        // would delay storing the next GC epoch, and so cause ever more reports.
-        if cx.out.is_storing_gc_epoch(slot, gc_epoch) {
-            return;
-        }
-        store_gc_epoch(cx, PendingGcEpochRaise { slot, gc_epoch, fence: None });
+/// Handles a peer's rejection of our records because its GC epoch is higher. Adopts that GC epoch if this
+/// is safe.
+///
+/// It is safe if this node knows the cluster configuration that the GC epoch belongs to, and
+/// no tombstone was purged while this node was out of the ring. It is also safe after this
+/// node has lost or quarantined its data directory: GC pauses until the rebuild ends, and all
+/// its present records arrived after the loss.
+pub(crate) fn adopt_peer_gc_epoch(cx: &mut Cx<'_>, slot: u8, gc_epoch: GcEpoch) {
+    // Keep the old GC epoch while our records may still be outdated.
+    if !cx.copies().is_registered() || !cx.copies().may_store() {
+        return;
+    }
+    // A full disk also keeps this node from adopting a configuration that suspends a member. It may
+    // still use that GC epoch, unless tombstones were purged in a ring that it does not know.
+    if gc_epoch.last_gc_ring_epoch() <= cx.cluster.config.epoch {
+        cx.replica.gc_epochs.record_peer_epoch(slot, gc_epoch);
+    }
+    if cx.cluster.config.epoch < gc_epoch.ring_epoch() {
+        return;
+    }
+    let may_adopt = cx.replica.gc_epochs.may_adopt_peer_epoch(gc_epoch);
+    // Tombstones in this key range may have been purged while this node was out of the ring.
+    if !may_adopt {
+        return cx.replica.gc_epochs.mark_slot_data_stale(slot);
+    }
+    if gc_epoch <= cx.replica.gc_epochs.epoch_of_slot(slot) {
+        return;
+    }
+    // Every rejected request reports the GC epoch again until it is durable here. Writing it each time
+    // would delay storing the next GC epoch, and so cause ever more reports.
+    if cx.out.is_storing_gc_epoch(slot, gc_epoch) {
+        return;
+    }
+    store_gc_epoch(cx, PendingGcEpochRaise { slot, gc_epoch, fence: None });
+}
+
+impl Recovery {
+    /// Returns the changes of this node's state that must be stored in one batch with the configuration.
+    pub(crate) fn writes_for_config(
+        &mut self,
+        cx: &mut Cx<'_>,
+        after: &ClusterConfig,
+    ) -> Vec<Write> {
+        let mut writes = Vec::from_iter(mark_left_ring_if_leaving(cx, after));
+        writes.extend(self.writes_for_member_suspension(cx, after));
+        writes
     }
 
     /// Returns the writes to store together with a configuration that suspends a member, that is,
@@ -63,7 +74,7 @@ impl DirectoryTrustState {
     /// this epoch, and rejects records read under earlier configurations. A member whose own records may be
     /// outdated does not raise them. The suspended member quarantines the records that it has merged since
     /// its data loss.
-    pub(crate) fn writes_for_member_suspension(
+    fn writes_for_member_suspension(
         &mut self,
         cx: &mut Cx<'_>,
         after: &ClusterConfig,
@@ -71,7 +82,7 @@ impl DirectoryTrustState {
         let mut writes = Vec::new();
         let own = newly_suspends_member(&cx.cluster.config, after, Some(cx.cluster.me))
             && !is_same_suspension(&cx.cluster.config, after, cx.cluster.me);
-        let is_current = self.is_accepted_by_members() && !cx.replica.gc_epochs.has_left_ring();
+        let is_current = cx.copies().is_registered() && !cx.replica.gc_epochs.has_left_ring();
         if own || (is_current && newly_suspends_member(&cx.cluster.config, after, None)) {
             let record = cx.replica.gc_epochs.prepare_raise_all_epochs(after.epoch);
             writes.push(Write::put_meta(META_GC_EPOCHS_KEY, record));
@@ -115,7 +126,7 @@ pub(crate) fn apply_stored_gc_epoch(cx: &mut Cx<'_>, raise: PendingGcEpochRaise)
 
 /// Returns the write that records that this node leaves the ring, if the configuration `after`
 /// or an earlier one removes it. From then on, tombstones may be purged without this node.
-pub(crate) fn mark_left_ring_if_leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Option<Write> {
+fn mark_left_ring_if_leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Option<Write> {
     let me = cx.cluster.me;
     // A configuration that is still being stored will be in force before this one.
     let before = cx.out.config_being_stored().unwrap_or(&cx.cluster.config);
@@ -143,8 +154,16 @@ pub(crate) fn undo_mark_left_ring(cx: &mut Cx<'_>) {
     }
 }
 
-/// Records on disk that this node no longer holds records from its previous ring membership.
-pub(crate) fn clear_left_ring_flag(cx: &mut Cx<'_>) {
+/// Records on disk that this node is empty, if it has left the ring and handed over its hints and, according
+/// to `is_clean`, its records. It accepts no records outside the ring, so it can later rejoin like a new
+/// node.
+pub(crate) fn clear_left_ring_flag(cx: &mut Cx<'_>, is_clean: bool) {
+    let is_empty = !is_ring_member(&cx.cluster.config, cx.cluster.me)
+        && is_clean
+        && !cx.replica.has_hint_in_token_range(&(0..=u64::MAX));
+    if !is_empty || !cx.replica.gc_epochs.has_left_ring() {
+        return;
+    }
     cx.replica.counters.fallback_subtotals.clear();
     let gc_epochs = &mut cx.replica.gc_epochs;
     let left = gc_epochs.left_ring_at_epoch();

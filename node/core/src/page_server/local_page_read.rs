@@ -247,7 +247,7 @@ impl PageRead {
                 if let Some(stop) = &self.page.last_key {
                     covered.truncate_before_key(store_key_successor(stop));
                 }
-                if scan_rules::overlaps_lost_range(cx, None, &covered.token_range()) {
+                if cx.copies().gaps_in(None, &covered.token_range()).next().is_some() {
                     *unreadable_range = Some(covered);
                 }
             }

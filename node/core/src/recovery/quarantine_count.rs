@@ -26,12 +26,10 @@ use quorate_runtime::{
 
 use crate::{
     admin::maintenance::quarantine_listing::quarantine_id_prefix,
-    data_directory::directory_state::{
-        DirectoryTrustState, QuarantineRedundancyCheck, QuarantineScanPurpose,
-    },
+    recovery::state::{QuarantineRedundancyCheck, QuarantineScanPurpose, Recovery},
 };
 
-impl DirectoryTrustState {
+impl Recovery {
     /// Handles a peer's request to delete quarantined records. Ignores the ids of other shards.
     pub(crate) fn drop_quarantined(
         &mut self,
@@ -73,11 +71,6 @@ impl DirectoryTrustState {
     pub(crate) const fn schedule_redundant_record_purge(&mut self) {
         let any = self.quarantine_count.totals.0 != 0 || self.is_scanning_quarantine();
         self.quarantine_count.needs_recount |= any;
-    }
-
-    /// Schedules a new count, because the store itself may have quarantined records.
-    pub(crate) const fn schedule_quarantine_count(&mut self) {
-        self.quarantine_count.schedule_quarantine_recount();
     }
 
     const fn is_scanning_quarantine(&self) -> bool {
@@ -157,7 +150,7 @@ impl DirectoryTrustState {
         if let QuarantineScanPurpose::Compare(mut comparison) = purpose {
             comparison.check_next_record_redundancy(
                 page.ok().and_then(|mut page| page.pop()),
-                &cx.cluster.gaps,
+                cx.copies().gaps(),
             );
             self.continue_redundancy_check(cx, comparison);
             return;
@@ -167,7 +160,9 @@ impl DirectoryTrustState {
         let next = records.last().filter(|_| more);
         let next = next.map_or_else(Bytes::new, |(key, _)| store_key_successor(key));
         match purpose {
-            QuarantineScanPurpose::Count(count, bytes) if cx.replica.counts_for_read_quorum() => {
+            QuarantineScanPurpose::Count(count, bytes)
+                if cx.copies().is_directory_current(false) =>
+            {
                 records.reverse();
                 self.continue_redundancy_check(
                     cx,

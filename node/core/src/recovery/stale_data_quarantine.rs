@@ -12,7 +12,7 @@
 //! A scan that fails is repeated, because skipped records could become readable again later.
 //!
 //! Not decided here: when members reject a data directory (`peer_registration`), and how the empty node is
-//! filled again (`rebalance::node_rebuild`).
+//! filled again (`node_rebuild`).
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ use quorate_model::{
     key::store_key_successor,
     storage::{
         Command, IoId, RecordKey, ScanBounds, Table, UnreadableError, Write,
-        data_dir_identity::process_state::ProcessLifecycleState, gc_epochs::META_GC_EPOCHS_KEY,
-        lost_range::RecordLossEvent, stale_record_quarantine, transfer_checkpoint,
+        gc_epochs::META_GC_EPOCHS_KEY, lost_range::RecordLossEvent, stale_record_quarantine,
+        transfer_checkpoint,
     },
 };
 use quorate_ring::Phase;
@@ -37,9 +37,7 @@ use quorate_runtime::{
 };
 use quorate_wire::{Limit, QuarantineReason};
 
-use crate::data_directory::directory_state::{
-    DirectoryTrustState, NO_TIMEOUT_DELAY, QuarantineScanPosition, QuarantineStep,
-};
+use crate::recovery::state::{NO_TIMEOUT_DELAY, QuarantineScanPosition, QuarantineStep, Recovery};
 
 /// Maximum number of records that one store write moves into the quarantine.
 const BATCH_ITEMS: usize = 256;
@@ -47,7 +45,7 @@ const BATCH_BYTES: usize = 512 << 10;
 /// How long to wait before retrying a scan that has failed, or a write that a full disk has rejected.
 const STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-impl DirectoryTrustState {
+impl Recovery {
     /// Starts a quarantine, which sets all stored records aside as outdated; none is served from
     /// now on. Returns the write that must be durable before any record is moved, unless it already is.
     /// Does nothing if this node is the cluster's only voting member, because no other copies exist.
@@ -64,7 +62,7 @@ impl DirectoryTrustState {
             self.quarantine.active = Some((reason, QuarantineStep::StoringMarker));
             self.quarantine.records = 0;
         }
-        cx.replica.set_lifecycle(ProcessLifecycleState::Quarantining);
+        cx.replica.copies_mut().begin_quarantine();
         cx.out.emit_urgent_internal_event(InternalEvent::QuarantineBegan);
         self.quarantine.quarantine_marker_write()
     }
@@ -95,10 +93,10 @@ impl DirectoryTrustState {
         let gc_epochs = &cx.replica.gc_epochs;
         let had_left =
             gc_epochs.has_left_ring() && gc_epochs.left_ring_at_epoch() <= cx.cluster.config.epoch;
-        if is_joining && had_left && !cx.replica.is_quarantining_records() {
+        if is_joining && had_left && cx.copies().may_store() {
             let writes = self.begin_quarantine(cx, QuarantineReason::OutOfRing);
             cx.out.persist_node_state(writes.into_iter().collect(), AfterPersistAction::Quarantine);
-            self.update_node_lifecycle_state(cx);
+            self.settle_copies(cx);
         }
     }
 
@@ -243,7 +241,7 @@ impl DirectoryTrustState {
         cx.out.emit_event(Event::Quarantined { records: self.quarantine.records, why: reason });
         // Fail the writes that were in progress when the quarantine began: their records were moved too.
         cx.out.fail_delayed_acks(Limit::Quarantining);
-        cx.replica.set_lifecycle(ProcessLifecycleState::Unregistered);
+        cx.replica.copies_mut().end_quarantine();
         cx.replica.clear_caches_and_indexes(cx.limits);
         self.quarantine_count.schedule_quarantine_recount();
         cx.out.emit_urgent_internal_event(InternalEvent::QuarantineEnded);

@@ -4,87 +4,29 @@
 //! strong bucket, at most one replica may have a gap: two may have been the majority that accepted a write,
 //! and neither can recover its Paxos state without the other.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use quorate_model::storage::{
     BucketId, RecordKey,
     lost_range::{LostTokenRange, is_in_lost_range},
 };
-use quorate_ring::{MemberId, Token};
-use quorate_runtime::{cluster::Cluster, context::Cx, message::range_read::MissingRanges};
+use quorate_ring::MemberId;
+use quorate_runtime::{
+    cluster::Cluster, context::Cx, local_copies::range_sets::RangeSets,
+    message::range_read::MissingRanges,
+};
 
 use crate::ring_changes::transfer::plan::TokenRangePull;
 
-/// Returns the parts of `gaps` whose tokens satisfy `keeps`, in canonical form: sorted, as wide as possible,
-/// and each with one existing bucket. `keeps` may change only at the ends of partitions and of `boundaries`.
-pub(super) fn filter_lost_ranges(
-    cluster: &Cluster,
-    gaps: &[LostTokenRange],
-    boundaries: &[LostTokenRange],
-    keeps: impl Fn(BucketId, u64) -> bool,
-) -> Vec<LostTokenRange> {
-    let rings = || [&cluster.ring].into_iter().chain(&cluster.second_ring);
-    let mut gaps = gaps.to_vec();
-    gaps.sort_unstable();
-    let mut parts: Vec<LostTokenRange> = Vec::new();
-    for bucket in cluster.catalogue.ids() {
-        let boundaries = boundaries.iter().filter(|edge| edge.affects_bucket(bucket));
-        let ends: BTreeSet<u64> =
-            boundaries.flat_map(|edge| [edge.first.wrapping_sub(1), edge.last]).collect();
-        let mut next = Some(0);
-        for gap in gaps.iter().filter(|gap| gap.affects_bucket(bucket)) {
-            while let Some(first) = next.map(|next| gap.first.max(next))
-                && first <= gap.last
-            {
-                let last = rings()
-                    .map(|ring| ring.partitions())
-                    .map(|all| *all.token_range(all.partition_of_token(Token::new(first))).end())
-                    .chain(ends.range(first..).next().copied())
-                    .fold(gap.last, u64::min);
-                next = last.checked_add(1);
-                if !keeps(bucket, first) {
-                    continue;
-                }
-                let bucket = Some(bucket);
-                match parts.last_mut() {
-                    Some(part) if part.bucket == bucket && part.last + 1 == first => {
-                        part.last = last;
-                    }
-                    Some(_) | None => parts.push(LostTokenRange { first, last, bucket }),
-                }
-            }
-        }
+/// Returns the set operations for the current buckets and rings.
+pub(super) fn range_sets(cluster: &Cluster) -> RangeSets {
+    let buckets = || cluster.catalogue.ids();
+    let rings = [&cluster.ring].into_iter().chain(&cluster.second_ring);
+    RangeSets {
+        buckets: buckets().collect(),
+        strong_buckets: buckets().filter(|id| is_strong_bucket(cluster, Some(*id))).collect(),
+        partitions: rings.map(|ring| ring.partitions()).collect(),
     }
-    parts.sort_unstable();
-    parts
-}
-
-pub(super) fn union(
-    cluster: &Cluster,
-    gaps: &[LostTokenRange],
-    others: &[LostTokenRange],
-) -> Vec<LostTokenRange> {
-    filter_lost_ranges(cluster, &[gaps, others].concat(), &[], |_, _| true)
-}
-
-pub(super) fn intersection(
-    cluster: &Cluster,
-    gaps: &[LostTokenRange],
-    others: &[LostTokenRange],
-) -> Vec<LostTokenRange> {
-    filter_lost_ranges(cluster, gaps, others, |bucket, token| {
-        is_in_lost_range(others, bucket, token)
-    })
-}
-
-pub(super) fn difference(
-    cluster: &Cluster,
-    gaps: &[LostTokenRange],
-    others: &[LostTokenRange],
-) -> Vec<LostTokenRange> {
-    filter_lost_ranges(cluster, gaps, others, |bucket, token| {
-        !is_in_lost_range(others, bucket, token)
-    })
 }
 
 /// Returns the replicas that serve reads. While data moves, these are the old ones.
@@ -93,9 +35,9 @@ fn replicas_serving_reads(cluster: &Cluster, bucket: BucketId, token: u64) -> Ve
 }
 
 /// Returns the parts of this node's gaps that have no other replica.
-pub(super) fn lost_ranges_with_no_peer_copy(cluster: &Cluster) -> Vec<LostTokenRange> {
-    filter_lost_ranges(cluster, &cluster.gaps, &[], |bucket, token| {
-        replicas_serving_reads(cluster, bucket, token) == [cluster.me]
+pub(super) fn lost_ranges_with_no_peer_copy(cx: &Cx<'_>) -> Vec<LostTokenRange> {
+    range_sets(cx.cluster).filter(cx.copies().gaps(), &[], |bucket, token| {
+        replicas_serving_reads(cx.cluster, bucket, token) == [cx.cluster.me]
     })
 }
 
@@ -115,11 +57,11 @@ pub(super) struct LostRangesByReplica<'a> {
 impl<'a> LostRangesByReplica<'a> {
     pub(super) fn new(cx: &Cx<'a>, reports: Vec<(TokenRangePull, MissingRanges)>) -> Self {
         let cluster = cx.cluster;
-        let mut gaps = BTreeMap::from([(cluster.me, cluster.gaps.clone())]);
+        let mut gaps = BTreeMap::from([(cluster.me, cx.copies().gaps().to_vec())]);
         let mut incomplete: BTreeMap<_, Vec<_>> = BTreeMap::new();
         // `config.dead` outlasts its ring change, but those nodes are replicas only during the change.
         let dead = cluster.config.dead.iter().copied().filter(|_| cluster.second_ring.is_some());
-        for node in dead.chain(cx.must_rebuild_local_data().then_some(cluster.me)) {
+        for node in dead.chain(cx.copies().must_rebuild().then_some(cluster.me)) {
             incomplete.insert(node, vec![LostTokenRange::new(0, u64::MAX)]);
         }
         for (transfer, missing) in reports {
@@ -141,16 +83,11 @@ impl<'a> LostRangesByReplica<'a> {
         is_pulled: impl Fn(BucketId, u64) -> bool,
     ) -> Vec<LostTokenRange> {
         let gaps: Vec<LostTokenRange> = self.gaps.values().flatten().copied().collect();
-        filter_lost_ranges(
-            self.cluster,
-            &gaps,
-            &self.all_reported_lost_ranges(),
-            |bucket, token| {
-                is_pulled(bucket, token)
-                    && self.count_replicas_that_lost_token(bucket, token) > 0
-                    && !self.is_token_recoverable(bucket, token)
-            },
-        )
+        range_sets(self.cluster).filter(&gaps, &self.all_reported_lost_ranges(), |bucket, token| {
+            is_pulled(bucket, token)
+                && self.count_replicas_that_lost_token(bucket, token) > 0
+                && !self.is_token_recoverable(bucket, token)
+        })
     }
 
     /// Returns this node's gaps that no other replica can restore, among the tokens that were pulled.
@@ -158,9 +95,8 @@ impl<'a> LostRangesByReplica<'a> {
         &self,
         is_pulled: impl Fn(BucketId, u64) -> bool,
     ) -> Vec<LostTokenRange> {
-        filter_lost_ranges(
-            self.cluster,
-            &self.cluster.gaps,
+        range_sets(self.cluster).filter(
+            &self.gaps[&self.cluster.me],
             &self.all_reported_lost_ranges(),
             |bucket, token| is_pulled(bucket, token) && !self.is_token_recoverable(bucket, token),
         )

@@ -13,14 +13,14 @@ use quorate_ring::{MemberId, RingEpoch};
 use quorate_runtime::cluster::{Cluster, has_formed};
 use quorate_wire::{ConditionKind, ErrorBody, ErrorCode, Limit, NodeCondition};
 
-use crate::data_directory::directory_state::DirectoryTrustState;
+use crate::recovery::state::Recovery;
 
 /// A wait of up to this many times `registration_wait` is part of an ordinary start.
 const ORDINARY_WAIT_FACTOR: u32 = 3;
 /// The most nodes that a message names.
 const LISTED_NODES_MAX: usize = 8;
 
-impl DirectoryTrustState {
+impl Recovery {
     /// Records that `member` has responded with the epoch of its configuration.
     pub(super) fn record_member_epoch(
         &mut self,
