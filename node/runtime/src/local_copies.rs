@@ -70,7 +70,6 @@ pub struct LocalCopies {
     listing: Listing,
     must_rebuild: bool,
     lifecycle: Lifecycle,
-    counts_for_reads: bool,
     /// The markers in the store, sorted. The following ranges are parts of these gaps.
     gaps: Vec<LostTokenRange>,
     /// True once the store has reported the gaps that it had at startup.
@@ -115,7 +114,7 @@ impl LocalCopies {
     /// May a record that the node has count towards R? `is_alone` says that the node coordinates the read
     /// itself, with R = 1.
     pub fn may_serve_reads(&self, is_alone: bool) -> bool {
-        self.is_directory_current(is_alone)
+        (self.is_directory_current() || (is_alone && self.lifecycle == Lifecycle::Isolated))
             && !self.non_voting.contains(&LostTokenRange::WHOLE_STORE)
     }
 
@@ -125,7 +124,7 @@ impl LocalCopies {
         bucket: Option<BucketId>,
         tokens: &RangeInclusive<u64>,
     ) -> bool {
-        self.is_directory_current(false) && self.gaps_in(bucket, tokens).next().is_none()
+        self.is_directory_current() && self.gaps_in(bucket, tokens).next().is_none()
     }
 
     /// May the node be a Paxos acceptor of this strong key, if it owns the key? `is_in_one_site` says whether
@@ -139,7 +138,7 @@ impl LocalCopies {
 
     /// May the node serve a page of an index? `affects_index` says whether a range is in the index's bucket.
     pub fn may_query_index(&self, affects_index: impl Fn(LostTokenRange) -> bool) -> bool {
-        self.is_directory_current(false) && !self.unindexed.iter().copied().any(affects_index)
+        self.is_directory_current() && !self.unindexed.iter().copied().any(affects_index)
     }
 
     /// May a write replace this key's unreadable record, without waiting for the other replicas' copies?
@@ -161,10 +160,9 @@ impl LocalCopies {
 
 /// The reasons behind the results, for error messages, the status and recovery itself.
 impl LocalCopies {
-    /// True if the directory has every write that the node has acknowledged, except in its gaps. See
-    /// [`may_serve_reads`](Self::may_serve_reads) for `is_alone`.
-    pub fn is_directory_current(&self, is_alone: bool) -> bool {
-        self.counts_for_reads || (is_alone && self.lifecycle == Lifecycle::Isolated)
+    /// True if the directory has every write that the node has acknowledged, except in its gaps.
+    pub fn is_directory_current(&self) -> bool {
+        matches!(self.lifecycle, Lifecycle::Serving | Lifecycle::ServingSite)
     }
 
     /// Returns how far the members have confirmed the directory.

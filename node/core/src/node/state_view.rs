@@ -182,9 +182,7 @@ impl<'a> StateView<'a> {
 
     pub(super) fn fitness_as_rebuild_source(self) -> PeerDataHealthReport {
         PeerDataHealthReport {
-            is_serving: self.copies().is_directory_current(false)
-                && self.copies().may_store()
-                && self.copies().is_trusted(),
+            is_serving: self.copies().is_directory_current() && self.copies().is_trusted(),
             gaps: self.gaps().to_vec(),
         }
     }

@@ -194,7 +194,7 @@ pub(super) fn check_no_rows_missing(
         RangeReadPurpose::Digest { .. } => {
             (!cx.copies().may_acknowledge()).then_some(PageRejection::Incomplete)
         }
-        _ if !cx.copies().is_directory_current(false) => Some(PageRejection::Incomplete),
+        _ if !cx.copies().is_directory_current() => Some(PageRejection::Incomplete),
         RangeReadPurpose::Keys { .. }
         | RangeReadPurpose::Records { .. }
         | RangeReadPurpose::Items { .. }
@@ -237,7 +237,7 @@ pub(super) fn check_no_rows_missing(
 pub(super) fn ranges_missing_records(cx: &Cx<'_>, request: &ReadRange) -> MissingRanges {
     MissingRanges {
         gaps: cx.copies().gaps_in(None, &request.keys.token_range()).collect(),
-        is_incomplete: !cx.copies().is_directory_current(false),
+        is_incomplete: !cx.copies().is_directory_current(),
     }
 }
 

@@ -265,7 +265,7 @@ impl Recovery {
             nonce,
             verdict,
             epoch: cx.cluster.config.epoch,
-            counts_for_reads: cx.copies().is_directory_current(false),
+            counts_for_reads: cx.copies().is_directory_current(),
         });
         let (version, durable) = &mut self.registration.table_versions;
         *version += u64::from(has_changed);

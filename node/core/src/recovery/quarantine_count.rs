@@ -160,9 +160,7 @@ impl Recovery {
         let next = records.last().filter(|_| more);
         let next = next.map_or_else(Bytes::new, |(key, _)| store_key_successor(key));
         match purpose {
-            QuarantineScanPurpose::Count(count, bytes)
-                if cx.copies().is_directory_current(false) =>
-            {
+            QuarantineScanPurpose::Count(count, bytes) if cx.copies().is_directory_current() => {
                 records.reverse();
                 self.continue_redundancy_check(
                     cx,

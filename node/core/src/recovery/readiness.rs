@@ -32,7 +32,7 @@ impl Recovery {
         let counts = |node: &MemberId| registration.serving_reads.contains(node);
         let has_quorum = is_registered
             && cx.has_sampled_clock_majority()
-            && Self::is_ring_or_site_majority(cx, counts, cx.copies().is_directory_current(false));
+            && Self::is_ring_or_site_majority(cx, counts, cx.copies().is_directory_current());
         let has_confirmed = |node: &MemberId| registration.confirmed_by.contains(node);
         let lacks_majority =
             waited(wait) && !Self::is_ring_or_site_majority(cx, has_confirmed, true);

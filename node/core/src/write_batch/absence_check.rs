@@ -51,7 +51,7 @@ impl LocalAbsenceScan {
     ) -> Option<Self> {
         let is_valid = keys.len() <= BATCH_WRITES_MAX
             && keys.is_sorted_by(|left, right| left < right && left.bucket == right.bucket);
-        let first = keys.first().filter(|_| is_valid && cx.copies().is_directory_current(false))?;
+        let first = keys.first().filter(|_| is_valid && cx.copies().is_directory_current())?;
         let range = StoreRange {
             start: first.store_key(),
             end: store_key_successor(&keys.last()?.store_key()),
@@ -123,7 +123,7 @@ impl LocalAbsenceScan {
     /// call.
     pub(super) fn is_key_proven_absent(&self, cx: &mut Cx<'_>, position: usize) -> bool {
         let (key, store_key) = &self.keys[position];
-        cx.copies().is_directory_current(false)
+        cx.copies().is_directory_current()
             && cx.replica.is_key_absent_from_memory(key)
             && cx.replica.is_certainly_absent(&self.tracker, key, store_key)
     }

@@ -19,7 +19,7 @@ impl RebuildMonitor {
     }
 
     pub(super) fn is_rebuild_progressing(&self, cx: &Cx<'_>) -> bool {
-        !cx.copies().is_directory_current(false)
+        !cx.copies().is_directory_current()
             && self.0.is_some_and(|last| cx.now.mono < last + REBUILD_STALL_TIMEOUT)
     }
 }

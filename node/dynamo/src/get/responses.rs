@@ -139,15 +139,11 @@ impl ReadCoordinator {
 
     /// Turns the record of the local replica into that replica's response.
     pub(super) fn local_response(&mut self, cx: &Cx<'_>, local: LocalRecord) -> FetchResult {
-        let is_alone = self.quorum.votes_needed() == 1;
+        let counts = cx.copies().may_serve_reads(self.quorum.votes_needed() == 1);
         match local {
-            LocalRecord::Absent => {
-                // In a gap, the store reports an absent key as unreadable.
-                let counts = cx.copies().is_directory_current(is_alone);
-                FetchResult::Copy { copy: FetchedCopy::Absent, counts }
-            }
+            LocalRecord::Absent => FetchResult::Copy { copy: FetchedCopy::Absent, counts },
             LocalRecord::Present(stored) => {
-                let counts = cx.copies().may_serve_reads(is_alone) && !stored.record.suspect;
+                let counts = counts && !stored.record.suspect;
                 FetchResult::Copy { copy: FetchedCopy::Full(stored), counts }
             }
             LocalRecord::Unreadable => {

@@ -60,6 +60,7 @@ impl LocalCopies {
     /// Derives the directory's state from the transitions above. `has_waited` says that the members have had
     /// time to respond. Returns true if the directory has just become current.
     pub fn settle(&mut self, has_waited: bool) -> bool {
+        let was_current = self.is_directory_current();
         let is_rebuilding = self.must_rebuild || self.registration == Registration::Rejected;
         self.lifecycle = if !self.may_store() {
             Lifecycle::Quarantining
@@ -78,8 +79,7 @@ impl LocalCopies {
         } else {
             Lifecycle::Unregistered
         };
-        let counts = matches!(self.lifecycle, Lifecycle::Serving | Lifecycle::ServingSite);
-        !std::mem::replace(&mut self.counts_for_reads, counts) && counts
+        self.is_directory_current() && !was_current
     }
 }
 
