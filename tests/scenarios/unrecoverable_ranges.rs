@@ -2,6 +2,7 @@
 #![cfg(test)]
 
 mod log_tails;
+mod lost_disks;
 
 use bytes::Bytes;
 use quorate_model::storage::{
@@ -58,7 +59,7 @@ impl GapFixture {
         fixture.cluster.wait(1_000);
         fixture.put("k", "old").unwrap();
         fixture.cluster.wait(1_000);
-        for node in 0..5 {
+        for node in 0..fixture.cluster.world.processes.len() {
             if let Some((key, _)) = fixture.records(node).pop() {
                 fixture.key = RecordKey::parse_store_key(&key).unwrap();
                 fixture.replicas.push(node);
@@ -397,7 +398,7 @@ fn rebuilt_replica_inherits_lost_range_of_its_only_source() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn removing_dead_replica_loses_data_only_without_intact_copy() {
+fn removing_dead_replica_loses_data_only_with_too_few_intact_copies() {
     for (mode, n) in [(Mode::Siblings, 2), (Mode::Siblings, 3), (Mode::Strong, 3)] {
         let mut fixture = GapFixture::new(mode, n);
         let dead = fixture.replicas[1];
@@ -407,7 +408,8 @@ fn removing_dead_replica_loses_data_only_without_intact_copy() {
         assert!(fixture.nodes_with_loss().is_empty(), "the replica may return");
         fixture.change_ring(NodeChange::Remove, &[dead]);
         fixture.cluster.wait(10_000);
-        if n == 2 {
+        // The two may have been the majority that accepted a strong write.
+        if n == 2 || mode == Mode::Strong {
             fixture.expect_loss(2);
         } else {
             fixture.expect_no_loss(&["old"]);

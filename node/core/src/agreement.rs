@@ -330,8 +330,13 @@ fn may_vote(cx: &Cx<'_>, epoch: RingEpoch) -> bool {
     let config = &cx.cluster.config;
     let alone = config.voters.len() == 1;
     epoch.get() == config.epoch.get() + 1
-        && cx.copies().may_vote_on_config()
-        && (alone || config.may_vote_on_next_config(cx.cluster.me, identity.uuid))
+        && if alone {
+            // No other voter can rely on the votes of a lost directory.
+            cx.copies().is_registered()
+        } else {
+            cx.copies().may_vote_on_config()
+                && config.may_vote_on_next_config(cx.cluster.me, identity.uuid)
+        }
 }
 
 /// True if `value` may follow the current configuration. An unreadable one would stop every node.

@@ -174,10 +174,12 @@ impl PageRead {
     fn add_rows(&mut self, cx: &mut Cx<'_>, pairs: &[(Bytes, Bytes)]) -> usize {
         let mut builder = RowBuilder::new(&self.request.kind, self.receiver);
         let mut page_bytes = self.page.size_bytes();
-        for (at, (key, value)) in pairs.iter().enumerate() {
+        let mut taken = 0;
+        for (key, value) in pairs {
             if !self.page_has_capacity(page_bytes) {
-                return at;
+                break;
             }
+            taken += 1;
             self.scanned_records += 1;
             self.scanned_bytes += key.len() + value.len();
             if let Some(row) = builder.build_row(cx, key, value) {
@@ -185,7 +187,10 @@ impl PageRead {
                 self.page.rows.push(row);
             }
         }
-        pairs.len()
+        if let Some(PageExtra::Transfer { missing, .. }) = &mut self.page.extra {
+            missing.gaps.extend(builder.corrupt_keys);
+        }
+        taken
     }
 
     const fn page_has_capacity(&self, page_bytes: usize) -> bool {
@@ -247,7 +252,8 @@ impl PageRead {
                 if let Some(stop) = &self.page.last_key {
                     covered.truncate_before_key(store_key_successor(stop));
                 }
-                if cx.copies().gaps_in(None, &covered.token_range()).next().is_some() {
+                let has_gap = cx.copies().gaps_in(None, &covered.token_range()).next().is_some();
+                if has_gap || cx.copies().must_rebuild() {
                     *unreadable_range = Some(covered);
                 }
             }

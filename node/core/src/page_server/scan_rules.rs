@@ -9,6 +9,7 @@ use quorate_model::{
         change_log::state_digest,
         format,
         gc_epochs::slot_of_token,
+        lost_range::LostTokenRange,
         scan::StoreRange,
         stale_record_quarantine::{QUARANTINE_KEY_RANGE_END, QUARANTINE_PREFIX},
     },
@@ -292,11 +293,13 @@ pub(super) struct RowBuilder<'a> {
     receiver: MemberId,
     /// Created lazily, because that requires a key derivation.
     hasher: Option<RecordHasher>,
+    /// The tokens of a transfer's records that may lack writes. The receiver must not take them for absent.
+    pub(super) corrupt_keys: Vec<LostTokenRange>,
 }
 
 impl<'a> RowBuilder<'a> {
     pub(super) const fn new(kind: &'a RangeReadPurpose, receiver: MemberId) -> Self {
-        Self { kind, receiver, hasher: None }
+        Self { kind, receiver, hasher: None, corrupt_keys: Vec::new() }
     }
 
     /// Returns the row for a key-value pair; `None` if the page excludes it.
@@ -340,6 +343,9 @@ impl<'a> RowBuilder<'a> {
                     held.version_set().map(|state| self.hasher(cx).hash_version_set(&key, state));
             }
             RangeReadPurpose::Transfer { existing_hashes: held, skipped_placements, .. } => {
+                if format::is_marked_suspect(value) {
+                    self.note_corrupt_key(cx, &record_key()?);
+                }
                 let receiver_has = !held.is_empty()
                     && held.contains(&self.hasher(cx).hash_without_paxos_vote(store_key, value));
                 if receiver_has
@@ -367,7 +373,7 @@ impl<'a> RowBuilder<'a> {
 
     /// True if the record is sent to the receiver. A corrupt record is left for other replicas to send.
     fn should_transfer_record(
-        &self,
+        &mut self,
         cx: &mut Cx<'_>,
         skipped_placements: &[Placement],
         key: &RecordKey,
@@ -381,12 +387,18 @@ impl<'a> RowBuilder<'a> {
             return false;
         }
         if !format::has_valid_checksums(key, value) {
+            self.note_corrupt_key(cx, key);
             // Submit a read, which detects the corruption and starts the recovery.
             cx.submit_job_for_requester(JobRequester::Nobody, key, Job::Read);
             return false;
         }
         // The token range spans all buckets, including those that must not leave this site.
         !cx.cluster.is_in_remote_site(self.receiver) || cx.cluster.is_owned_by(self.receiver, key)
+    }
+
+    fn note_corrupt_key(&mut self, cx: &Cx<'_>, key: &RecordKey) {
+        self.corrupt_keys
+            .extend((!cx.copies().has_gap_at(key)).then(|| LostTokenRange::of_key(key)));
     }
 
     fn hasher(&mut self, cx: &Cx<'_>) -> &mut RecordHasher {

@@ -144,8 +144,7 @@ fn open_gap(cx: &mut Cx<'_>, key: &RecordKey) {
     if cx.copies().has_gap_at(key) {
         return;
     }
-    let gap = LostTokenRange { first: key.token, last: key.token, bucket: Some(key.bucket) };
-    let batch = vec![gap.put_marker()];
+    let batch = vec![LostTokenRange::of_key(key).put_marker()];
     let change = LostRangeChanges::from_write_batch(&batch);
     cx.out.persist_node_state(batch, AfterPersistAction::Gaps(change));
 }

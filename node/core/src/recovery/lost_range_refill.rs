@@ -1,4 +1,4 @@
-//! Fetches from other replicas the records lost in corrupt disk blocks. A lost token range is a *gap*.
+//! Fetches the records of each gap from the other replicas, and reports what they cannot restore.
 //!
 //! The node pulls the tokens of each gap from every other owner. A key that is absent within a gap counts as
 //! unreadable, so each lost record is recovered like any corrupt one. After the last transfer, the node
@@ -11,10 +11,10 @@
 //!
 //! During a ring change, the node refills its tokens in both rings, from the ring that serves
 //! reads. It briefly delays the change for a gap in its new ranges, whose only intact replica may be leaving.
-//! Ring changes and rebuilds do not wait for a lost range. Instead, a node *inherits* the gaps that none of
-//! its sources covers, before it reports its transfers as complete.
+//! Ring changes and rebuilds do not wait for a lost range. Instead, a node *inherits* as a gap whatever its
+//! sources do not cover, before it reports its transfers as complete.
 //!
-//! Not decided here: what a gap is (`storage::lost_range`), and how one record is recovered
+//! Not decided here: what a gap is (`gaps`), and how one record is recovered
 //! (`corrupt_records`).
 
 mod recoverable_ranges;
@@ -439,9 +439,9 @@ pub(crate) fn loss_condition(cluster: &Cluster, copies: &LocalCopies) -> Option<
     (!copies.lost_ranges().is_empty()).then(|| {
         let name = cluster.member_name(cluster.me);
         let message = format!(
-            "{name} has lost a key range to corruption, and too few replicas are intact to be sure of \
-             its contents. Listings, strong keys and reads of absent keys in that range fail until you \
-             run: quorate accept-loss {name}"
+            "{name} has lost a key range with a disk or to corruption, and too few replicas are intact to be \
+             sure of its contents. Listings, strong keys and reads of absent keys in that range fail until \
+             you run: quorate accept-loss {name}"
         );
         NodeCondition::warning(ConditionKind::DataLoss, message)
     })

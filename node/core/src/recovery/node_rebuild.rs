@@ -3,8 +3,9 @@
 //!
 //! First, the members agree to suspend the node: what it has acknowledged no longer counts.
 //! Operations in progress are planned again, so that no write counts an acknowledgement of lost
-//! data. Then the node pulls its partitions, range by range, from every other owner. When that is
-//! complete, it proposes the configuration that names its directory.
+//! data. Then the node pulls its partitions, range by range, from every other owner. Where they do not
+//! suffice, it stores a gap (`lost_range_refill`). Then it proposes the configuration that names its
+//! directory.
 //!
 //! In a new cluster, whose configuration names no data directories yet, the first member that is up
 //! proposes the directory uuids that it knows, once all initial members agree (`formation`).
@@ -70,14 +71,6 @@ impl Recovery {
             let note = format!("{} has been rebuilt", cx.cluster.member_name(me));
             let is_rebuilt = self.drive_rebuild_transfers(cx, operations, rebalancer);
             is_rebuilt.then(|| config.with_data_dir_ids(&own, note))
-        } else if config.voters.len() == 1 {
-            // There are no other copies from which to rebuild.
-            Some(if configured == NodeUuid::ANY {
-                config.with_data_dir_ids(&own, config.note.clone())
-            } else {
-                let note = format!("{} has a new data directory", cx.cluster.member_name(me));
-                raise_version_floors(cx, config.with_data_dir_ids(&own, note))
-            })
         } else if cx.copies().must_rebuild() {
             let note = format!("{} is being rebuilt", cx.cluster.member_name(me));
             Some(raise_version_floors(cx, config.with_suspended_members(&[me], note)))
@@ -114,7 +107,9 @@ impl Recovery {
             queue.start_transfers(cx, operations, TransferReason::Rebuild);
             return false;
         }
-        rebalancer.holds_only_owned_records()
+        // The refill must first compare the sources' reports, even if there was no source.
+        queue.ranges_missing_at_sources(TransferReason::Rebuild).is_none()
+            && rebalancer.holds_only_owned_records()
     }
 
     /// Forgets the transfers of the rebuild.

@@ -108,29 +108,38 @@ impl PlanWarningInputs<'_> {
         warnings
     }
 
-    /// Warns about buckets in which some keys have all their replicas on members that the plan declares dead.
+    /// Warns about buckets in which the members that the plan declares dead have all replicas of some keys,
+    /// or a majority of those of strong keys. The commit accepts these losses.
     fn lost_key_warnings(&self) -> Vec<String> {
         let all = self.old.partitions().count();
-        let is_lost = |at: &u32, placement: Placement| {
-            let owners = self.old.partition_owners(Partition(*at), placement);
-            owners.iter().all(|owner| self.plan.dead.contains(owner))
-        };
-        let mut names: LiteMap<Placement, Vec<&str>> = LiteMap::new();
+        let mut names: LiteMap<(Placement, bool), Vec<&str>> = LiteMap::new();
         for bucket in self.buckets {
-            names.entry(bucket.placement()).or_default().push(&bucket.name);
+            names.entry((bucket.placement(), false)).or_default().push(&bucket.name);
+            if mode::bucket_rules(bucket).uses_consensus() {
+                names.entry((bucket.placement(), true)).or_default().push(&bucket.name);
+            }
         }
-        let counted = names.into_iter().map(|(placement, names)| {
-            let count = (0..all).filter(|at| is_lost(at, placement)).count();
-            (count, placement, names.join(", "))
+        let warnings = names.into_iter().filter_map(|((placement, needs_majority), names)| {
+            let is_affected = |at: &u32| {
+                let owners = self.old.partition_owners(Partition(*at), placement);
+                let alive = owners.iter().filter(|owner| !self.plan.dead.contains(owner)).count();
+                if needs_majority { 0 < alive && 2 * alive < owners.len() } else { alive == 0 }
+            };
+            let count = (0..all).filter(is_affected).count();
+            let (keys, fate) = if needs_majority {
+                ("strong keys", "can revert to older values")
+            } else {
+                ("all keys", "are lost")
+            };
+            let (placement, names) = (self.old.describe_placement(placement), names.join(", "));
+            (count != 0).then(|| {
+                format!(
+                    "{keys} in {count} of {all} partitions {fate} in these buckets with \
+                     {placement}: {names}"
+                )
+            })
         });
-        let lost = counted.filter(|(count, ..)| *count != 0);
-        lost.map(|(count, placement, names)| {
-            let placement = self.old.describe_placement(placement);
-            format!(
-                "all keys in {count} of {all} partitions are lost in these buckets with {placement}: {names}"
-            )
-        })
-        .collect()
+        warnings.collect()
     }
 
     /// Warns about sites whose members are all declared dead.

@@ -465,6 +465,12 @@ pub fn has_valid_checksums(key: &RecordKey, bytes: &[u8]) -> bool {
     verify_checksums(key, bytes).is_ok()
 }
 
+/// True if the header says that the record may lack writes. Checks no checksum.
+#[must_use]
+pub fn is_marked_suspect(bytes: &[u8]) -> bool {
+    matches!(bytes, [_, _, flags, ..] if flags & FLAG_MAY_LACK_WRITES != 0)
+}
+
 /// Returns the flags and the layout of an intact record.
 fn verify_checksums(key: &RecordKey, bytes: &[u8]) -> Result<(u8, RecordLayout), CorruptRecord> {
     let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else {

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    BucketId, Table, UnreadableError, Write,
+    BucketId, RecordKey, Table, UnreadableError, Write,
     scan::{bucket_of_store_key, token_of_store_key},
 };
 
@@ -93,6 +93,12 @@ impl LostTokenRange {
     #[must_use]
     pub const fn new(first: u64, last: u64) -> Self {
         Self { first, last, bucket: None }
+    }
+
+    /// Returns the smallest gap that contains a key.
+    #[must_use]
+    pub const fn of_key(key: &RecordKey) -> Self {
+        Self { first: key.token, last: key.token, bucket: Some(key.bucket) }
     }
 
     /// Returns the gap that records the loss of the rows of a derived table whose keys begin with a 64-bit
@@ -197,7 +203,6 @@ impl LostTokenRange {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::RecordKey;
 
     const GAP: LostTokenRange = LostTokenRange::new(2, 4);
 

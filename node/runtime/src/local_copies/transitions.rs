@@ -18,14 +18,13 @@ impl LocalCopies {
             None if config.paxos_acceptor_data_dir_id(me) == Some(identity.uuid) => Listing::Moving,
             None => Listing::Outside,
         };
-        // No other node has records that the only member lacks.
-        let has_peers = config.voters.len() != 1;
         self.must_rebuild = match self.listing {
             // A node that is joining the ring fetches all its records anyway.
             Listing::Named | Listing::Moving => false,
             Listing::Outside => identity.rebuilding,
-            Listing::Unnamed => identity.rebuilding && has_peers,
-            Listing::Replaced | Listing::Suspended => has_peers,
+            // A new cluster of one member has acknowledged nothing.
+            Listing::Unnamed => identity.rebuilding && config.voters.len() != 1,
+            Listing::Replaced | Listing::Suspended => true,
         };
     }
 

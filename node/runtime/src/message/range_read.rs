@@ -290,10 +290,13 @@ pub struct LastToken {
     pub bytes: u64,
 }
 
+/// How many corrupt records [`MissingRanges`] lists one by one.
+const CORRUPT_KEYS_MAX: usize = 256;
+
 /// The records that the source of a transfer may lack although it has acknowledged them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MissingRanges {
-    /// The token ranges lost to corruption that overlap the requested range, in any bucket.
+    /// The gaps that overlap the requested range, in any bucket, and the tokens of corrupt records.
     pub gaps: Vec<LostTokenRange>,
     /// True if any record may be missing: the source is rebuilding, or its directory is not yet accepted.
     pub is_incomplete: bool,
@@ -311,6 +314,13 @@ impl MissingRanges {
         self.gaps.extend(other.gaps);
         self.gaps.sort_unstable();
         self.gaps.dedup();
+        // A store may have any number of corrupt records, so many of them count as one range.
+        let is_key = |gap: &LostTokenRange| gap.first == gap.last;
+        if self.gaps.iter().filter(|gap| is_key(gap)).count() > CORRUPT_KEYS_MAX {
+            let keys: Vec<_> = self.gaps.extract_if(.., |gap| is_key(gap)).collect();
+            self.gaps.push(LostTokenRange::new(keys[0].first, keys[keys.len() - 1].last));
+            self.gaps.sort_unstable();
+        }
     }
 }
 

@@ -1,8 +1,14 @@
-//! Determines which parts of a lost token range (gap) can be restored from other replicas.
+//! Decides whether the replicas of a token range suffice to restore it, in a rebuild, a refill or a ring
+//! change.
 //!
-//! A token of a bucket is *covered* if one of its replicas was complete there while it sent its pages. In a
-//! strong bucket, at most one replica may have a gap: two may have been the majority that accepted a write,
-//! and neither can recover its Paxos state without the other.
+//! A replica is *intact* at a token if it could prove absence there while it sent its pages. It is not if it
+//! has a gap or a corrupt record there, is being rebuilt, or was declared dead. A token is *covered* if:
+//!
+//! - one replica is intact; and in a strong bucket also
+//! - those that are not are no majority, which might have accepted a write; and
+//! - at most one has a gap, because neither of two can recover its Paxos state without the other.
+//!
+//! A loss that the dead alone explain opens no gap. `ring plan` has named it, and the commit has accepted it.
 
 use std::collections::BTreeMap;
 
@@ -59,10 +65,8 @@ impl<'a> LostRangesByReplica<'a> {
         let cluster = cx.cluster;
         let mut gaps = BTreeMap::from([(cluster.me, cx.copies().gaps().to_vec())]);
         let mut incomplete: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        // `config.dead` outlasts its ring change, but those nodes are replicas only during the change.
-        let dead = cluster.config.dead.iter().copied().filter(|_| cluster.second_ring.is_some());
-        for node in dead.chain(cx.copies().must_rebuild().then_some(cluster.me)) {
-            incomplete.insert(node, vec![LostTokenRange::new(0, u64::MAX)]);
+        if cx.copies().must_rebuild() {
+            incomplete.insert(cluster.me, vec![LostTokenRange::new(0, u64::MAX)]);
         }
         for (transfer, missing) in reports {
             if missing.is_incomplete {
@@ -77,16 +81,18 @@ impl<'a> LostRangesByReplica<'a> {
         Self { cluster, gaps, incomplete }
     }
 
-    /// Returns the lost ranges that no replica can restore, among the tokens that were pulled.
+    /// Returns the ranges that no replica can restore, among the tokens that were pulled.
     pub(super) fn unrecoverable_ranges(
         &self,
         is_pulled: impl Fn(BucketId, u64) -> bool,
     ) -> Vec<LostTokenRange> {
-        let gaps: Vec<LostTokenRange> = self.gaps.values().flatten().copied().collect();
-        range_sets(self.cluster).filter(&gaps, &self.all_reported_lost_ranges(), |bucket, token| {
+        let reported = self.all_reported_lost_ranges();
+        range_sets(self.cluster).filter(&reported, &reported, |bucket, token| {
             is_pulled(bucket, token)
-                && self.count_replicas_that_lost_token(bucket, token) > 0
                 && !self.is_token_recoverable(bucket, token)
+                && replicas_serving_reads(self.cluster, bucket, token)
+                    .into_iter()
+                    .any(|node| !self.is_dead(node))
         })
     }
 
@@ -106,30 +112,34 @@ impl<'a> LostRangesByReplica<'a> {
         self.gaps.values().chain(self.incomplete.values()).flatten().copied().collect()
     }
 
-    /// Returns how many replicas of a token have a gap there.
-    fn count_replicas_that_lost_token(&self, bucket: BucketId, token: u64) -> usize {
-        let replicas = replicas_serving_reads(self.cluster, bucket, token);
-        let gaps = replicas.iter().filter_map(|node| self.gaps.get(node));
-        gaps.filter(|gaps| is_in_lost_range(gaps, bucket, token)).count()
+    /// `config.dead` outlasts its ring change, but those nodes are replicas only during the change.
+    fn is_dead(&self, node: MemberId) -> bool {
+        self.cluster.second_ring.is_some() && self.cluster.config.dead.contains(&node)
     }
 
     fn is_token_recoverable(&self, bucket: BucketId, token: u64) -> bool {
-        let is_complete = |node| {
-            let mut missing = self.gaps.get(&node).into_iter().chain(self.incomplete.get(&node));
-            !missing.any(|ranges| is_in_lost_range(ranges, bucket, token))
+        let replicas = replicas_serving_reads(self.cluster, bucket, token);
+        let lacks = |ranges: Option<&Vec<LostTokenRange>>| {
+            ranges.is_some_and(|ranges| is_in_lost_range(ranges, bucket, token))
         };
-        replicas_serving_reads(self.cluster, bucket, token).into_iter().any(is_complete)
-            && (self.count_replicas_that_lost_token(bucket, token) < 2
-                || !is_strong_bucket(self.cluster, Some(bucket)))
+        let (mut with_gap, mut dead, mut not_intact) = (0, 0, 0);
+        for node in &replicas {
+            let (has_gap, is_dead) = (lacks(self.gaps.get(node)), self.is_dead(*node));
+            with_gap += usize::from(has_gap);
+            dead += usize::from(is_dead);
+            not_intact += usize::from(has_gap || is_dead || lacks(self.incomplete.get(node)));
+        }
+        let majority = replicas.len() / 2 + 1;
+        let keeps_strong_writes = with_gap < 2 && (not_intact < majority || dead >= majority);
+        not_intact < replicas.len()
+            && (keeps_strong_writes || !is_strong_bucket(self.cluster, Some(bucket)))
     }
 
     /// True if a source has only just started, so that it is not known yet whether it is complete.
     pub(super) fn is_any_source_starting_up(&self) -> bool {
         let config = &self.cluster.config;
-        self.incomplete.keys().any(|node| {
-            *node != self.cluster.me
-                && !config.is_suspended_for_rebuild(*node)
-                && !config.dead.contains(node)
-        })
+        self.incomplete
+            .keys()
+            .any(|node| *node != self.cluster.me && !config.is_suspended_for_rebuild(*node))
     }
 }

@@ -119,8 +119,8 @@ impl TransferPlan {
 
     /// Returns the number of incomplete transfers; at least 1 until the sources' lost ranges are recorded.
     pub(super) fn remaining_transfer_count(&self) -> usize {
-        let may_inherit = !self.has_inherited_gaps
-            && self.missing.values().any(|missing| !missing.gaps.is_empty());
+        let may_inherit =
+            !self.has_inherited_gaps && self.missing.values().any(|missing| !missing.is_empty());
         self.unfinished.len().max(may_inherit.into())
     }
 

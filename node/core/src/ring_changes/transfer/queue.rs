@@ -257,7 +257,7 @@ impl TransferQueue {
         (plan.unfinished.is_empty() && !plan.has_inherited_gaps).then(|| reports.collect())
     }
 
-    /// Lets a plan complete although its sources have reported gaps.
+    /// Lets a plan complete although its sources may lack records.
     pub(crate) fn on_source_losses_recorded(&mut self, reason: TransferReason) {
         if let Some(plan) = self.plans.get_mut(&reason) {
             plan.has_inherited_gaps = true;
