@@ -125,6 +125,9 @@ pub struct ClusterConfig {
     /// The removals in each site so far. Change feeds use them to detect removals that happened while a
     /// consumer was disconnected.
     pub history: BTreeMap<String, SiteRemovalHistory>,
+    /// The epoch in which each voter that is being rebuilt was suspended. Only suspensions from cluster
+    /// version 5 on are recorded.
+    pub suspended_in: BTreeMap<MemberId, RingEpoch>,
     /// A human-readable description of the change, including who forced it, if it was forced.
     pub note: String,
     /// The cluster's buckets, encoded by the node; empty until the first change of a bucket.
@@ -155,6 +158,7 @@ impl ClusterConfig {
             dead: Vec::new(),
             removed: Vec::new(),
             history: BTreeMap::new(),
+            suspended_in: BTreeMap::new(),
             note: "founded".to_owned(),
             buckets: Vec::new(),
             access: Vec::new(),
@@ -343,9 +347,17 @@ impl ClusterConfig {
         self.paxos_acceptor_data_dir_id(node).unwrap_or_else(|| uuid(node))
     }
 
-    /// Updates `removed` and `history` in `next` with the differences from this configuration: newly dead
-    /// nodes, data directories that no longer vote, and sites that were removed from a placement.
+    /// Records in `next` the differences from this configuration: newly dead nodes, suspensions, data
+    /// directories that no longer vote, and sites that were removed from a placement.
     fn update_removal_history(&self, mut next: Self) -> Self {
+        let suspended = next.voters.iter().filter(|voter| voter.uuid == NodeUuid::NONE);
+        next.suspended_in = suspended
+            .filter_map(|&ConfigVoter { node, .. }| {
+                let is_new =
+                    !self.is_suspended_for_rebuild(node) && ClusterVersion::V5 <= self.version;
+                Some((node, if is_new { next.epoch } else { *self.suspended_in.get(&node)? }))
+            })
+            .collect();
         let newly_dead = next.dead.iter().filter(|node| !self.removed.contains(node));
         next.removed.extend(newly_dead);
         next.removed.retain(|node| next.ring.member(*node).is_none());
@@ -531,6 +543,10 @@ impl ClusterConfig {
             out.extend(history.retired_directories.to_le_bytes());
             out.extend(history.vacated_epoch.get().to_le_bytes());
         }
+        for (node, epoch) in &self.suspended_in {
+            out.extend(node.get().to_le_bytes());
+            out.extend(epoch.get().to_le_bytes());
+        }
         out
     }
 
@@ -572,6 +588,15 @@ impl ClusterConfig {
             history
                 .insert(site.to_owned(), SiteRemovalHistory { retired_directories, vacated_epoch });
         }
+        let mut suspended_in = BTreeMap::new();
+        while !rest.is_empty() && ClusterVersion::V5 <= version {
+            let node = MemberId::new(u64::from_le_bytes(take_array(&mut rest)?));
+            let epoch = RingEpoch::new(u64::from_le_bytes(take_array(&mut rest)?));
+            let is_suspended = voters.contains(&ConfigVoter { node, uuid: NodeUuid::NONE });
+            if !is_suspended || suspended_in.insert(node, epoch).is_some() {
+                return Err(RingDecodeError::Corrupt);
+            }
+        }
         let lacks_old_ring = phase != Phase::Stable && old_ring.is_none();
         let has_other_seed =
             old_ring.as_ref().is_some_and(|old_ring| old_ring.seed() != ring.seed());
@@ -598,6 +623,7 @@ impl ClusterConfig {
             dead,
             removed,
             history,
+            suspended_in,
             note: text.to_owned(),
             buckets: buckets.to_vec(),
             access: access.to_vec(),

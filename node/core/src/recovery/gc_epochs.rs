@@ -189,11 +189,14 @@ fn may_have_missed_change(before: &ClusterConfig, after: &ClusterConfig) -> bool
 
 /// True if `node` is suspended in both configurations, and was certainly not suspended again in between.
 ///
-/// A configuration suspends at most one member, and then raises the count of retired directories, which never
-/// falls. If the members that only `after` suspends explain the whole rise, there was no other suspension.
-/// This holds whatever has happened to the node's own directory. A forced configuration may continue another
-/// history, whose count is not comparable, but it also changes the rings.
+/// Before cluster version 5, configurations do not record when a suspension began. But each suspension raises
+/// the count of retired directories, which never falls. If the members that only `after` suspends explain the
+/// whole rise, there was no other. A forced configuration may continue another history, whose count is not
+/// comparable, but it also changes the rings.
 fn is_same_suspension(before: &ClusterConfig, after: &ClusterConfig, node: MemberId) -> bool {
+    if let Some(epoch) = before.suspended_in.get(&node) {
+        return after.suspended_in.get(&node) == Some(epoch);
+    }
     let voters = after.voters.iter().map(|voter| voter.node);
     let added = voters.filter(|voter| {
         after.is_suspended_for_rebuild(*voter) && !before.is_suspended_for_rebuild(*voter)

@@ -7,7 +7,7 @@ mod table;
 use quorate_model::storage::data_dir_identity::member_incarnations::DataDirCheckResult;
 use quorate_ring::{ClusterConfig, ConfigVoter, NodeUuid, RingEpoch};
 use quorate_runtime::{
-    fixtures::{OWN_UUID, member_id},
+    fixtures::{OWN_UUID, member_id, ring_change_config},
     message::{
         DataDirAnnounceResponse, Message, RpcId, WriteAck,
         fetch_record::Fetch,
@@ -307,7 +307,9 @@ fn lost_directory_is_rebuilt_before_serving() {
 
 #[test]
 fn rebuilding_node_that_misses_epochs_keeps_its_records_unless_suspended_again() {
-    for (others, is_suspended_again) in [(0, false), (1, false), (0, true), (1, true)] {
+    for (others, is_suspended_again) in
+        [(0, false), (1, false), (2, false), (0, true), (1, true), (2, true)]
+    {
         let mut fixture = Fixture::new(3);
         let suspend_me =
             |config: ClusterConfig| config.with_suspended_members(&[member_id(1)], String::new());
@@ -323,7 +325,13 @@ fn rebuilding_node_that_misses_epochs_keeps_its_records_unless_suspended_again()
             config = suspend_me(config_with_uuid(&config, NodeUuid::new(98)));
         }
         // A lost log tail raises the base epoch without suspending a member.
-        config = config.with_suspended_members(&[member_id(2)][..others], String::new());
+        config = config.with_suspended_members(&[member_id(2)][..others.min(1)], String::new());
+        if others == 2 {
+            // The other member's rebuild ends unseen too, and a ring change begins.
+            let rebuilt = ConfigVoter { node: member_id(2), uuid: NodeUuid::new(97) };
+            config = config.with_data_dir_ids(&[rebuilt], String::new());
+            config = ring_change_config(&config, &[1, 2, 3, 4]);
+        }
         fixture.adopt_config(&config);
         fixture.advance_ms(1_000);
         assert_eq!(fixture.config().epoch, config.epoch);
