@@ -44,7 +44,7 @@ use quorate_runtime::{
         ring_change::RingMessage,
     },
 };
-use quorate_wire::{ErrorBody, ErrorCode, Response, RingStatus};
+use quorate_wire::{ConditionKind, ErrorBody, ErrorCode, NodeCondition, Response, RingStatus};
 
 use self::paxos_driver::PaxosDriver;
 
@@ -58,6 +58,8 @@ pub(crate) struct ConfigAgreement {
     forced_by: Option<Origin>,
     /// The version of the data directory. It is ahead of the cluster's while an upgrade is being finalized.
     directory_version: ClusterVersion,
+    /// The epoch of the last configuration that this node has refused, because it conflicts with its buckets.
+    refused_epoch: Option<RingEpoch>,
 }
 
 /// An operator's request that waits for a decision.
@@ -88,6 +90,7 @@ impl ConfigAgreement {
             voting: PaxosDriver::new(stored.acceptor.as_ref(), config.epoch, cluster.now.mono),
             operator: None,
             forced_by: None,
+            refused_epoch: None,
             directory_version: stored.directory_version.max(config.version),
         }
     }
@@ -176,7 +179,7 @@ impl ConfigAgreement {
     /// Writes a configuration that Paxos has chosen to disk. The node adopts it once the write is durable.
     /// `consequences` returns the other changes of the node's state that the configuration causes.
     pub(crate) fn persist_chosen_config(
-        &self,
+        &mut self,
         cx: &mut Cx<'_>,
         config: ClusterConfig,
         consequences: impl FnOnce(&mut Cx<'_>, &ClusterConfig) -> Vec<Write>,
@@ -210,6 +213,12 @@ impl ConfigAgreement {
         }
         if let Err(error) = cx.cluster.check_config_decodable(&config) {
             return halt_on_unreadable_config(cx, &error);
+        }
+        if !next && cx.cluster.conflicts_with_buckets(&config) {
+            if self.refused_epoch.replace(config.epoch) != Some(config.epoch) {
+                cx.out.emit_event(Event::RingFork { epoch: config.epoch });
+            }
+            return;
         }
         // One batch: a crash must not separate the configuration from the state changes that it causes.
         let mut writes = vec![
@@ -252,6 +261,7 @@ impl ConfigAgreement {
     ) {
         let config = &cx.cluster.config;
         self.directory_version = self.directory_version.max(config.version);
+        self.refused_epoch = None;
         if let Some(origin) = self.forced_by.take() {
             cx.reply(origin, Response::RingChange(Box::new(status(cx))));
         }
@@ -275,6 +285,17 @@ impl ConfigAgreement {
             Response::RingChange(Box::new(status(cx)))
         };
         cx.reply(operator.origin, response);
+    }
+
+    /// Returns the condition of a node that refuses its peers' configuration.
+    pub(crate) fn health_condition(&self, cluster: &Cluster) -> Option<NodeCondition> {
+        let (name, epoch) = (cluster.member_name(cluster.me), self.refused_epoch?);
+        let message = format!(
+            "{name} refuses ring {epoch}, whose buckets conflict with its own: some members have \
+             run on restored copies. Stop those, remove them with quorate ring stage remove NODE \
+             --dead and a forced commit, and add them again with empty data directories"
+        );
+        Some(NodeCondition::warning(ConditionKind::SecondCluster, message))
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Instant> {

@@ -264,6 +264,16 @@ impl Cluster {
         AccessTable::from_config(config).map(drop)
     }
 
+    /// True if adopting `config` would lose or mix up buckets, because it continues another history. That
+    /// happens if a majority was restored from old copies while the others were down. A node that `config`
+    /// replaces or removes sets its records aside anyway.
+    pub fn conflicts_with_buckets(&self, config: &ClusterConfig) -> bool {
+        config.buckets != self.config.buckets
+            && config.voter_data_dir_id(self.me) == self.config.voter_data_dir_id(self.me)
+            && Catalogue::from_config(config, self.initial_ring.configured_replicas_max())
+                .is_ok_and(|theirs| !theirs.may_descend_from(&self.catalogue))
+    }
+
     /// Switches to `config`, which must be [readable](Self::check_config_decodable). Returns the previous
     /// one.
     ///

@@ -8,6 +8,7 @@ use quorate_runtime::{
     fixtures::{member_id, shared_state},
     message::{Message, RpcId, config_paxos::Ballot, ring_change::RingMessage},
 };
+use quorate_wire::{BucketOptions, ConditionKind};
 
 use crate::node::fixture::Fixture;
 
@@ -57,4 +58,40 @@ fn store_failure_stops_acknowledgements() {
     fixture.release_disk_completions();
     assert_eq!(request_votes(&mut fixture), 0);
     assert!(fixture.node.poll_timeout().is_none(), "the process has to end");
+}
+
+#[test]
+fn config_that_would_lose_or_mix_up_buckets_is_refused() {
+    // A restored majority has continued from `snapshot`, and has not seen the bucket "mine".
+    for (theirs, is_forced, is_adopted) in [
+        (&[][..], false, false),
+        (&["other"], false, false),
+        (&["other", "mine"], false, false),
+        (&["mine", "later"], false, true),
+        (&["other"], true, true),
+    ] {
+        let mut fixture = Fixture::new(3);
+        let (snapshot, buckets) = (fixture.config(), fixture.node.shared.cluster.catalogue.clone());
+        let create = |names: &[&str], is_forced| {
+            let mut catalogue = buckets.clone();
+            for name in names {
+                let options = BucketOptions::default();
+                catalogue.create(member_id(2), name, &options, &snapshot.ring).unwrap();
+            }
+            if is_forced {
+                catalogue.record_forced_ring_change(snapshot.epoch);
+            }
+            snapshot.with_buckets(catalogue.to_bytes().into(), String::new())
+        };
+        fixture.adopt_config(&create(&["mine"], false));
+        let mut newer = create(theirs, is_forced);
+        for _ in 0..2 {
+            newer = newer.with_data_dir_ids(&[], String::new());
+        }
+        fixture.adopt_config(&newer);
+        assert_eq!(fixture.config().epoch == newer.epoch, is_adopted, "{theirs:?}");
+        let conditions = fixture.node.state_view().status().conditions;
+        let is_reported = conditions.iter().any(|it| it.kind == ConditionKind::SecondCluster);
+        assert_eq!(is_reported, !is_adopted);
+    }
 }

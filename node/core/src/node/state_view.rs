@@ -87,6 +87,7 @@ impl<'a> StateView<'a> {
         let mut all = cluster.own_health_conditions();
         all.extend(loss_condition(cluster, self.copies()));
         all.extend(self.components.recovery.health_condition(cluster));
+        all.extend(self.components.agreement.health_condition(cluster));
         all
     }
 

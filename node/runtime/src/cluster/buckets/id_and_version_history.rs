@@ -2,9 +2,10 @@
 
 use quorate_model::versions::mode;
 use quorate_ring::RingEpoch;
-use quorate_wire::VersionBound;
+use quorate_wire::{BucketInfo, VersionBound};
 
 use super::{BUCKET_CREATOR_IDS_MAX, Catalogue, ID_COUNTER_BITS};
+use crate::message::BucketId;
 
 /// A forced ring change skips this many bucket ids per node, because the lost majority may have used them.
 const IDS_SKIPPED_ON_FORCED_CHANGE: u64 = 1 << 20;
@@ -48,6 +49,30 @@ impl Catalogue {
         for creator in 0..BUCKET_CREATOR_IDS_MAX {
             *self.id_counters.entry(creator).or_insert(first) += IDS_SKIPPED_ON_FORCED_CHANGE;
         }
+    }
+
+    /// False if this catalogue cannot descend from `earlier`, because it lacks the creation or the drop of a
+    /// bucket, or has given its id to another. Only a forced change may undo those.
+    pub fn may_descend_from(&self, earlier: &Self) -> bool {
+        let has_all_ids = (earlier.id_counters.iter())
+            .all(|(creator, last)| self.id_counters.get(creator) >= Some(last));
+        // A hidden generation is named `NAME@ID`.
+        let identity =
+            |info: &BucketInfo| (info.name.split('@').next().map(str::to_owned), info.mode);
+        let agrees_on_buckets = self.by_id.iter().all(|(id, info)| match earlier.info(*id) {
+            Some(before) => identity(before) == identity(info),
+            None => !earlier.is_dropped(*id),
+        });
+        // Indexes take their ids from the same counters.
+        let mut indexes = self.by_id.values().flat_map(|info| &info.indexes);
+        let agrees_on_indexes = indexes.all(|index| {
+            let ids = [index.id, index.id | BucketId::SORTED_BUCKET_FLAG];
+            ids.iter().all(|id| earlier.info(BucketId(*id)).is_none())
+        });
+        let is_same_cluster =
+            earlier.id_counters.is_empty() || self.incarnation == earlier.incarnation;
+        earlier.last_forced_ring_change_epoch() < self.last_forced_ring_change_epoch()
+            || (has_all_ids && agrees_on_buckets && agrees_on_indexes && is_same_cluster)
     }
 
     /// Returns the first epoch that the last forced change has skipped; zero if there was none.
