@@ -181,6 +181,6 @@ impl KeysArgs {
             }
         }
         out.flush()?;
-        check_bucket_not_dropped(client, &bucket.pinned()).await
+        Ok(check_bucket_not_dropped(client, &bucket.pinned()).await?)
     }
 }

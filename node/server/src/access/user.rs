@@ -44,6 +44,7 @@ pub enum BadCredential {
     /// The named credential, or its user, is revoked.
     #[error("the {0} has been revoked")]
     Revoked(String),
+    /// A reload has retired the CA of the named certificate.
     #[error("the {0} was issued by a CA that is no longer trusted")]
     RetiredCa(String),
 }
