@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     cluster_config::ClusterConfig,
-    cluster_version::ClusterVersion,
     ids::MemberId,
     member::{Member, check_name},
     partition::PartitionCount,
@@ -126,7 +125,7 @@ impl PlannedTopology {
         }
         applied.check_no_used_site_is_empty()?;
         applied.drop_unused_placement_rules();
-        let choose = |site: &str| (site.to_owned(), applied.choose_balancing(config, staged, site));
+        let choose = |site: &str| (site.to_owned(), applied.choose_balancing(staged, site));
         applied.balancing = applied.ring.sites().map(choose).collect();
         Ok(applied)
     }
@@ -141,16 +140,7 @@ impl PlannedTopology {
     }
 
     /// Decides when a site is rebalanced. A site that the staged changes do not concern never is.
-    fn choose_balancing(
-        &self,
-        config: &ClusterConfig,
-        staged: &StagedChanges,
-        site: &str,
-    ) -> Balancing {
-        // The successor of the initial configuration always has the newest version.
-        if (ClusterVersion::V2..ClusterVersion::V4).contains(&config.version) {
-            return Balancing::AsInRelease05;
-        }
+    fn choose_balancing(&self, staged: &StagedChanges, site: &str) -> Balancing {
         let (before, after) = (self.old.partitions().count(), self.ring.partitions().count());
         // A merged partition keeps the owners of only one half, which can leave nodes without any partition.
         if after < before {

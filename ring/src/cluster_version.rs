@@ -16,16 +16,13 @@ pub struct ClusterVersion(u16);
 impl ClusterVersion {
     /// The version of every cluster's initial configuration, in which a node does not yet know the real one.
     pub const V1: Self = Self(1);
-    /// The formats before release 0.5, which are no longer supported.
-    pub const V2: Self = Self(2);
-    /// The formats of release 0.5.
-    pub const V3: Self = Self(3);
     /// The formats of release 0.6.
     pub const V4: Self = Self(4);
     /// The formats of release 0.7.
     pub const V5: Self = Self(5);
-    /// The oldest version in which this release can run.
-    pub const OLDEST: Self = Self::V3;
+    /// The oldest version whose formats this release can write, and so the oldest from which a rolling
+    /// upgrade can start. An older cluster stops for its upgrade, and then finalizes it by itself.
+    pub const OLDEST: Self = Self::V4;
     /// The newest version that this release supports.
     pub const NEWEST: Self = Self::V5;
 
@@ -58,7 +55,7 @@ impl fmt::Display for ClusterVersion {
 /// The cluster version is below [`ClusterVersion::OLDEST`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the cluster is older than a finalized release 0.5.0. Run 0.5.0 on every node, run its `quorate cluster \
-     finalize`, check that every node reports cluster version 3, and then install this release"
+    "the cluster is older than a finalized release 0.6.0. Install this release on all its nodes at once. To \
+     upgrade without downtime instead, first run 0.6.0 on every node, and its `quorate cluster finalize`"
 )]
 pub struct UpgradeNotFinalized;

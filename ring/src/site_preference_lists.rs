@@ -16,12 +16,10 @@ use crate::{
     shard::{Shard, ShardCount},
 };
 
-/// When and how a change rebalances a site. Replacing a node with one of the same zone and weight does not
+/// When a change rebalances a site. Replacing a node with one of the same zone and weight does not
 /// count as a change of nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Balancing {
-    /// If nodes, zones or weights change, by the rules that nodes of release 0.5 compute too.
-    AsInRelease05,
     /// If nodes, zones or weights change.
     IfNodesChange,
     /// Also if a node's share of some bucket is beyond the tolerance.
@@ -77,13 +75,13 @@ impl SitePreferenceLists {
     pub(crate) fn after_change(&self, change: &SiteChange<'_>) -> Self {
         let SiteChange { before, after: members, replacements, partitions, .. } = change;
         let length = list_length(members.len(), change.replicas_max);
-        let resized = self.with_partition_count(*partitions).expect("the count was checked");
-        let old = resized.lists_as_indices(members, replacements);
         let is_unchanged = |old: &&Member| {
             index_of(members, replacements, old.id)
                 .is_some_and(|at| members[at].zone == old.zone && members[at].weight == old.weight)
         };
         if members.len() == before.len() && before.iter().all(is_unchanged) {
+            let resized = self.with_partition_count(*partitions).expect("the count was checked");
+            let old = resized.lists_as_indices(members, replacements);
             let lists = old.iter().map(|list| list.iter().flatten().copied().collect());
             let kept = Self::from_lists(members, &lists.collect(), length);
             let is_balanced = |counts: &ReplicaCounts| {
@@ -91,16 +89,12 @@ impl SitePreferenceLists {
                 shares.all(|(share, owned)| share.tolerated().contains(&owned))
             };
             match change.balancing {
-                Balancing::AsInRelease05 | Balancing::IfNodesChange => return kept,
+                Balancing::IfNodesChange => return kept,
                 Balancing::IfUnbalanced if change.used.iter().all(is_balanced) => return kept,
                 Balancing::IfUnbalanced | Balancing::Always => {}
             }
         }
-        let lists = if change.balancing == Balancing::AsInRelease05 {
-            partition_assignment::reassign_as_in_release_05(&weighted_nodes(members), old, length)
-        } else {
-            self.rebalance(members, *partitions).new_lists(length, &change.used)
-        };
+        let lists = self.rebalance(members, *partitions).new_lists(length, &change.used);
         Self::from_lists(members, &lists, length)
     }
 

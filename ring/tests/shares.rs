@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use proptest::{prelude::*, strategy::ValueTree as _, test_runner::TestRunner};
 use quorate_ring::{
-    BucketPlacements, Change, ChangePlan, ClusterConfig, ClusterVersion, Member, MemberId, Owners,
-    Partition, PartitionCount, Placement, Ring, StagedChanges,
+    BucketPlacements, Change, ChangePlan, ClusterConfig, Member, MemberId, Owners, Partition,
+    PartitionCount, Placement, Ring, StagedChanges,
 };
 
 fn member(number: usize, zone: usize, weight: u32) -> Member {
@@ -28,18 +28,14 @@ fn initial_ring(nodes: &[(usize, u32)], partitions: u32) -> Ring {
     Ring::initial(members.collect(), PartitionCount::new(partitions).unwrap(), 7, 5).unwrap()
 }
 
-fn plan_at(version: ClusterVersion, ring: &Ring, ns: &[u8], changes: &[Change]) -> ChangePlan {
-    let config = ClusterConfig { version, ..ClusterConfig::initial(ring.clone()) };
+fn plan(ring: &Ring, ns: &[u8], changes: &[Change]) -> ChangePlan {
+    let config = ClusterConfig::initial(ring.clone());
     let mut staged = StagedChanges::new(config.epoch);
     for change in changes {
         staged.stage(MemberId::new(1), change.clone());
     }
     let buckets = ns.iter().map(|n| (format!("b{n}"), Placement::new(*n)));
     ChangePlan::new(&config, &staged, BucketPlacements(buckets.collect())).unwrap()
-}
-
-fn plan(ring: &Ring, ns: &[u8], changes: &[Change]) -> ChangePlan {
-    plan_at(ClusterVersion::NEWEST, ring, ns, changes)
 }
 
 fn weight(name: &str, weight: u32) -> Change {
@@ -308,15 +304,15 @@ fn partitions_after(plan: &ChangePlan, name: &str) -> u64 {
 }
 
 /// Returns three nodes in three zones, which n4 has joined in the zone of n1.
-fn grown_ring(version: ClusterVersion) -> Ring {
+fn grown_ring() -> Ring {
     let ring = initial_ring(&[(0, 1), (1, 1), (2, 1)], 256);
-    plan_at(version, &ring, &[3], &[Change::Join(member(4, 0, 1))]).ring
+    plan(&ring, &[3], &[Change::Join(member(4, 0, 1))]).ring
 }
 
 #[test]
 fn weight_has_same_effect_on_old_and_new_node() {
     for name in ["n1", "n4"] {
-        let plan = plan(&grown_ring(ClusterVersion::NEWEST), &[3], &[weight(name, 3)]);
+        let plan = plan(&grown_ring(), &[3], &[weight(name, 3)]);
         assert_eq!((partitions_after(&plan, name), plan.moves.len()), (192, 64));
     }
 }
@@ -355,24 +351,13 @@ fn plan_explains_weights_that_cannot_be_reached() {
     assert_eq!(warnings(&[(0, 1); 6], weight("n1", 2)), "");
 }
 
-/// One node may show a plan and a node of another release commit it, so both must compute the same ring.
-/// The digest is the one that release 0.5.0 computes.
 #[test]
-fn plan_is_that_of_release_05_until_upgrade_is_finalized() {
-    let old = ClusterVersion::V3;
-    let ring = grown_ring(old);
-    let changes =
-        [weight("n1", 3), Change::Resize(128), Change::Replace("n2".to_owned(), member(5, 1, 1))];
-    assert_eq!(plan_at(old, &ring, &[3], &changes).digest, "cbca43db92b1");
-    let short = plan_at(old, &ring, &[3], &[weight("n1", 10)]);
-    assert!(partitions_after(&short, "n1") < 220);
-    assert!(short.warnings.concat().contains("until the upgrade is finalized"));
-}
-
-#[test]
-fn ring_of_release_05_is_rebalanced_only_on_request() {
-    let old = ClusterVersion::V3;
-    let ring = plan_at(old, &grown_ring(old), &[3], &[weight("n1", 10)]).ring;
+fn unbalanced_ring_is_rebalanced_only_on_request() {
+    let [even, weighted] =
+        [1, 10].map(|weight| initial_ring(&[(0, weight), (1, 1), (2, 1), (0, 1)], 256).to_bytes());
+    // An encoded ring ends with its preference lists, which have two bytes for each entry.
+    let lists = even.len() - 256 * 4 * 2;
+    let ring = Ring::from_bytes(&[&weighted[..lists], &even[lists..]].concat()).unwrap();
     let replace = Change::Replace("n2".to_owned(), member(5, 1, 1));
     let replaced = plan(&ring, &[3], std::slice::from_ref(&replace));
     assert!(replaced.moves.iter().all(|step| step.to == MemberId::from_name("n5")));

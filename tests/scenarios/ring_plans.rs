@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_ring::{ClusterVersion, Member, Target};
+use quorate_ring::{Member, Target};
 use quorate_sim::{
     Options,
     options::{SiteOptions, sites::SITES},
@@ -181,17 +181,4 @@ fn plan_for_dead_node_has_sizes_from_other_replicas() {
     let dead = plan(&mut cluster);
     assert!(alive.bytes > Some(0));
     assert_eq!((dead.bytes, dead.nodes), (alive.bytes, alive.nodes));
-}
-
-#[test]
-fn sizes_are_unknown_until_upgrade_is_finalized() {
-    let mut options = options(3);
-    options.upgrades = true;
-    options.upgrades_from = ClusterVersion::V3;
-    let mut cluster = TestCluster::with_options(options);
-    cluster.put(0, 0, None);
-    cluster.stage(0, &[(NodeChange::Leave, 4)]);
-    let plan = plan(&mut cluster);
-    assert!(!plan.moves.is_empty());
-    assert_eq!((plan.bytes, plan.nodes[0].bytes_before), (None, None));
 }

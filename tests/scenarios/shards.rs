@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_core::node::{META_MEMBERS_KEY, StateView};
+use quorate_core::node::StateView;
 use quorate_model::storage::{Command, IoId, Table, stale_record_quarantine};
-use quorate_ring::{ClusterVersion, Phase, ShardCount, Token};
+use quorate_ring::{Phase, ShardCount, Token};
 use quorate_runtime::effect::observability_event::Event;
 use quorate_sim::{
     Options,
@@ -144,19 +144,11 @@ fn change_of_shards_is_aborted_by_operator_and_by_removal_of_dead_node() {
 }
 
 #[test]
-fn change_of_shards_needs_running_shards_and_finalized_upgrade() {
+fn change_of_shards_needs_running_shards() {
     let mut cluster = sharded_cluster(2, 2, 1);
     let message = rejection(stage_shards(&mut cluster, 0, 4));
     assert!(message.contains("runs fewer than 4 shards; nothing was staged"), "{message}");
     assert_eq!(cluster.plan_digest(0), None);
-
-    let mut cluster = TestCluster::with_options(Options {
-        upgrades: true,
-        upgrades_from: ClusterVersion::V3,
-        ..options(2)
-    });
-    let message = rejection(stage_shards(&mut cluster, 0, 2));
-    assert!(message.contains("needs cluster version 4"), "{message}");
 }
 
 fn plan(cluster: &mut TestCluster) -> RingPlan {
@@ -307,9 +299,8 @@ fn quarantine_of_a_node_spans_its_shards() {
 }
 
 /// Returns three nodes with two shards, of which the ring has one. The others ask to join, as in the server.
-fn cluster_with_idle_shards(upgrades: bool) -> TestCluster {
-    let upgrades_from = ClusterVersion::V3;
-    let mut options = Options { upgrades, upgrades_from, ..options(3) }.with_shards(2, 1);
+fn cluster_with_idle_shards() -> TestCluster {
+    let mut options = options(3).with_shards(2, 1);
     options.shards.asks_to_join = true;
     options.limits.tombstone_age = Duration::ZERO;
     options.anti_entropy.interval = Duration::from_secs(1);
@@ -340,27 +331,9 @@ fn assert_background_work_proceeds(cluster: &mut TestCluster) {
 }
 
 #[test]
-fn further_shards_are_unknown_until_upgrade_is_finalized() {
-    let mut cluster = cluster_with_idle_shards(true);
-    for process in &cluster.world.processes {
-        let members = process.disk.synced(Table::Meta, META_MEMBERS_KEY).unwrap_or_default();
-        assert!(!members.contains(&b'/'), "{} has stored {members:?}", process.name);
-    }
-
-    cluster.world.upgrade.old_nodes.clear();
-    cluster.request(0, MaintenanceRequest::Finalize.with_timeout(1_000), 1_000);
-    cluster.wait(3_000);
-    stage_shards(&mut cluster, 0, 2).expect("all shards have asked to join");
-    cluster.wait(3_000);
-    commit_staged(&mut cluster, 0);
-    cluster.wait_until_settled();
-    assert_eq!(cluster.config().ring.shards().get(), 2);
-}
-
-#[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn idle_and_stopped_shards_hold_nothing_back() {
-    let mut cluster = cluster_with_idle_shards(false);
+    let mut cluster = cluster_with_idle_shards();
     assert!(view(&cluster, 0).awaits_join_approval(cluster.world.processes[3].id));
     assert_background_work_proceeds(&mut cluster);
     stage_shards(&mut cluster, 0, 2).expect("all shards have asked to join");

@@ -92,6 +92,17 @@ fn interrupted_finalize_completes_through_another_node() {
 }
 
 #[test]
+fn cluster_that_is_too_old_for_rolling_upgrade_finalizes_by_itself() {
+    let upgrades_from = ClusterVersion::new(3);
+    let options = Options { upgrades: true, upgrades_from, ..Options::fault_free(7503) };
+    let mut cluster = TestCluster::with_options(options);
+    assert_eq!(
+        (finalized_disk_count(&cluster), upgrade_state(&mut cluster)),
+        (5, UpgradeState::Finalized)
+    );
+}
+
+#[test]
 fn finalize_ignores_dead_node_with_staged_join() {
     let mut cluster = unfinalized_cluster(7502);
     cluster.world.crash(4, None);

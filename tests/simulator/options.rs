@@ -372,7 +372,7 @@ pub struct Options {
     pub strong: StrongOptions,
     /// Whether the cluster starts with the previous release, and is upgraded during the run.
     pub upgrades: bool,
-    /// The cluster version from which an upgrade starts.
+    /// The cluster version from which an upgrade starts. Below `OLDEST`, all nodes start with this release.
     pub upgrades_from: ClusterVersion,
     /// True if no node is ever down or silent, so that conditions must be exact.
     pub is_healthy: bool,

@@ -473,7 +473,6 @@ pub struct NodeStatus {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lacks_cluster_time: bool,
     /// True for the node that has assembled this status. The states of the other nodes are as it sees them.
-    /// Release 0.5.0 marks no node.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_observer: bool,
 }

@@ -134,11 +134,10 @@ pub struct PlanNode {
     pub site: String,
     /// The node's failure zone.
     pub zone: String,
-    /// The node's weight now; `None` if it joins, or if a node of release 0.5 has made the plan.
+    /// The node's weight now; `None` if it joins.
     #[serde(default)]
     pub weight_before: Option<u32>,
-    /// The node's weight after the change; `None` if it leaves, or if a node of release 0.5 has made the
-    /// plan.
+    /// The node's weight after the change; `None` if it leaves.
     #[serde(default)]
     pub weight_after: Option<u32>,
     /// The number of partitions that the node owns now.

@@ -204,12 +204,9 @@ impl ConfigAgreement {
             cx.out.emit_event(Event::RingFork { epoch });
             return;
         }
-        // A bootstrapping node learns only here that its cluster is too old. A real node never starts with
-        // such a configuration, but a simulated one does, so that it has an upgrade to finalize.
-        if let Err(error) = config.check_upgrade_finalized()
-            && ours.check_upgrade_finalized().is_ok()
-        {
-            return halt_on_unreadable_config(cx, &error);
+        // The sender may run an older release, so an empty initial member waits for the finalized cluster.
+        if config.check_upgrade_finalized().is_err() && ours.check_upgrade_finalized().is_ok() {
+            return;
         }
         if let Err(error) = cx.cluster.check_config_decodable(&config) {
             return halt_on_unreadable_config(cx, &error);

@@ -20,7 +20,6 @@ use std::{mem, time::Duration};
 
 use litemap::LiteMap;
 use quorate_gossip::Instant;
-use quorate_model::format_gate::RETRY_WATERMARK;
 use quorate_ring::MemberId;
 use quorate_runtime::{
     cluster::{Cluster, is_ring_member},
@@ -64,7 +63,7 @@ impl WatermarkTracker {
             cx.replica.watermark.at_ms = cx.replica.watermark.at_ms.min(Some(now_ms));
         }
         let collector = members.iter().find(|node| is_ring_member(&cluster.config, **node));
-        let Some(&collector) = collector.filter(|_| is_in_use(cluster)) else {
+        let Some(&collector) = collector else {
             return;
         };
         if collector == cluster.me {
@@ -116,10 +115,6 @@ fn raise(watermark: &mut RetryWatermark, to_ms: u64) {
     watermark.at_ms = watermark.at_ms.max(Some(to_ms).filter(|ms| *ms != 0));
 }
 
-fn is_in_use(cluster: &Cluster) -> bool {
-    RETRY_WATERMARK.is_enabled_at_version(cluster.cluster_format_version())
-}
-
 /// The state of the watermark, for the metrics.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WatermarkStatus {
@@ -134,8 +129,7 @@ impl WatermarkStatus {
     pub fn new(watermark: &RetryWatermark, cluster: &Cluster, now_ms: Option<u64>) -> Self {
         let lag = match watermark.at_ms.zip(now_ms) {
             Some((at_ms, now_ms)) => Duration::from_millis(now_ms.saturating_sub(at_ms)),
-            None if is_in_use(cluster) => cluster.now.mono.since(cluster.started_at),
-            None => Duration::ZERO,
+            None => cluster.now.mono.since(cluster.started_at),
         };
         Self { lag, early_evictions: watermark.early_evictions }
     }

@@ -6,32 +6,6 @@
 use quorate_ring::ClusterVersion;
 use quorate_wire::{ErrorBody, ErrorCode};
 
-/// The messages by which nodes agree on the retry watermark.
-pub const RETRY_WATERMARK: FormatGate = FormatGate::new(ClusterVersion::V4, "the retry watermark");
-
-/// The field `hint_lag_ms` in a node's report of its Merkle roots.
-pub const HINT_LAG_REPORT: FormatGate =
-    FormatGate::new(ClusterVersion::V4, "reporting the lag of hints");
-
-/// The gap of a [lost log tail](crate::storage::lost_log_tail), in which release 0.5.0 would serve outdated
-/// records, and the configuration that ends Paxos rounds for it during a ring change.
-pub const LOST_LOG_TAIL_GAP: FormatGate =
-    FormatGate::new(ClusterVersion::V4, "refilling a lost log tail");
-
-/// The field `overwrite` of a replicated write.
-pub const OVERWRITE_WITHOUT_READ: FormatGate =
-    FormatGate::new(ClusterVersion::V4, "overwriting a record without reading it");
-
-/// The range read that measures a store for `ring plan`.
-pub const SIZE_SAMPLES: FormatGate = FormatGate::new(ClusterVersion::V4, "measuring buckets");
-
-/// The field `states_default_weight` in the list of nodes outside the ring.
-pub const STATED_DEFAULT_WEIGHT: FormatGate =
-    FormatGate::new(ClusterVersion::V4, "recording that a node states weight 1");
-
-/// Members that are further shards of a node, and the staged change of their number.
-pub const SHARDS: FormatGate = FormatGate::new(ClusterVersion::V4, "running several shards");
-
 /// The condition `IfExists` in a forwarded write.
 pub const IF_EXISTS: FormatGate =
     FormatGate::new(ClusterVersion::V5, "the condition that a key exists");
@@ -71,12 +45,6 @@ impl FormatGate {
     #[must_use]
     pub const fn new(min_version: ClusterVersion, feature: &'static str) -> Self {
         Self { min_version, feature }
-    }
-
-    /// The first version that has this format.
-    #[must_use]
-    pub const fn min_version(self) -> ClusterVersion {
-        self.min_version
     }
 
     /// True if a cluster at `version` may use this format.

@@ -9,7 +9,6 @@ use std::{any::Any, fmt::Debug, sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_gossip::MemberState;
 use quorate_model::{
-    format_gate::OVERWRITE_WITHOUT_READ,
     gc_epoch::GcEpoch,
     limits::Limits,
     quorum::Nodes,
@@ -398,8 +397,7 @@ impl Cx<'_> {
     /// True if replicas may overwrite this key's record without reading it. In a bucket with indexes, they
     /// need the old values to delete their entries.
     pub fn allows_overwrite_without_read(&self, key: &RecordKey) -> bool {
-        OVERWRITE_WITHOUT_READ.is_enabled_at_version(self.cluster.cluster_format_version())
-            && self.cluster.catalogue.info(key.bucket).is_some_and(|info| info.indexes.is_empty())
+        self.cluster.catalogue.info(key.bucket).is_some_and(|info| info.indexes.is_empty())
     }
 
     /// Returns the rules by which this node computes the entries of these indexes.

@@ -26,7 +26,7 @@ use std::{
 };
 
 use quorate_model::storage::{Write as StoreWrite, cluster_state::data_dir_version_in_write};
-use quorate_ring::UpgradeNotFinalized;
+use quorate_ring::ClusterVersion;
 use rustix::fs::Mode;
 
 use crate::{
@@ -38,11 +38,11 @@ use crate::{
 pub const NEWEST_FORMAT: u32 = 7;
 /// The format at cluster version 1; each further version adds one.
 const FORMAT_AT_CLUSTER_V1: u32 = 3;
-/// The format at the oldest supported cluster version. A new directory starts with it, because its node may
-/// be joining a cluster that can still be rolled back.
+/// The oldest format that opens. It must never rise: users rely on every release to open their data.
 const OLDEST_FORMAT: u32 = 5;
-/// The format with which release 0.5.0 creates a directory, and also that of unsupported cluster version 2.
-const UNVERSIONED_FORMAT: u32 = 4;
+/// The oldest format that this release writes. A new directory starts with it, because its node may be
+/// joining a cluster that can still be rolled back.
+const OLDEST_WRITTEN_FORMAT: u32 = format_at(ClusterVersion::OLDEST);
 
 const FORMAT_FILE_TEXT_PREFIX: &str = "quorate store ";
 pub(super) const COMMIT_MARKER_FILE: &str = "mark";
@@ -75,8 +75,13 @@ pub enum OpenError {
         /// The path of the data directory.
         dir: PathBuf,
     },
-    /// The directory belongs to a cluster version that this release no longer supports.
-    #[error("the data in {} cannot be used, and is unchanged: {UpgradeNotFinalized}", dir.display())]
+    /// The directory is in a format that release 0.5.0 can upgrade.
+    #[error(
+        "the data in {} is older than a finalized release 0.5.0, and is unchanged. Run 0.5.0 on every node, \
+         run its `quorate cluster finalize`, and then install this release. If the node has never joined a \
+         cluster, empty the directory instead",
+        dir.display()
+    )]
     NotFinalized {
         /// The path of the data directory.
         dir: PathBuf,
@@ -162,6 +167,8 @@ impl OpenError {
 pub(super) struct DataDirectory {
     path: PathBuf,
     kind: EngineKind,
+    /// The format with which the directory was found.
+    found_format: Option<u32>,
     _lock: File,
 }
 
@@ -187,11 +194,11 @@ impl DataDirectory {
             Err(TryLockError::Error(error)) => return Err(OpenError::io(&lock_path, &error)),
         }
         // Another process may have created the directory before this one got the lock.
-        let found = EngineKind::from_data_directory(path)?;
-        let directory =
-            Self { path: path.to_owned(), kind: choose_engine(path, found, options)?, _lock: lock };
+        let (found_format, found) = read_format_file(path)?.unzip();
+        let kind = choose_engine(path, found, options)?;
+        let directory = Self { path: path.to_owned(), kind, found_format, _lock: lock };
         if found.is_none() {
-            directory.write_format_file(OLDEST_FORMAT).map_err(io)?;
+            directory.write_format_file(OLDEST_WRITTEN_FORMAT).map_err(io)?;
         }
         directory.finish_replacing_engine().map_err(io)?;
         directory.remove_repair_staging().map_err(io)?;
@@ -279,12 +286,20 @@ impl DataDirectory {
         File::open(&self.path)?.sync_all()
     }
 
+    /// Locks out the releases that would misread what this one writes. Call it before the first commit.
+    pub(super) fn raise_old_format(&self) -> io::Result<()> {
+        if self.found_format.is_some_and(|format| format < OLDEST_WRITTEN_FORMAT) {
+            self.write_format_file(OLDEST_WRITTEN_FORMAT)?;
+        }
+        Ok(())
+    }
+
     /// Raises the format if this batch raises the directory's version. Call it before committing the batch.
     pub(super) fn bump_format_if_needed(&self, writes: &[StoreWrite]) -> Result<(), CommitError> {
         let Some(version) = writes.iter().filter_map(data_dir_version_in_write).max() else {
             return Ok(());
         };
-        let format = FORMAT_AT_CLUSTER_V1 + u32::from(version.get()) - 1;
+        let format = format_at(version).max(OLDEST_WRITTEN_FORMAT);
         self.write_format_file(format).map_err(|error| {
             if error.kind() == io::ErrorKind::StorageFull {
                 CommitError::Full
@@ -324,15 +339,6 @@ impl EngineKind {
     }
 }
 
-/// Returns the engine of a directory whose format does not tell whether its cluster version is supported.
-pub(super) fn engine_of_unversioned_directory(
-    dir: &Path,
-    options: DiskOptions,
-) -> Result<Option<EngineKind>, OpenError> {
-    let found = read_format_file(dir)?.filter(|(format, _)| *format == UNVERSIONED_FORMAT);
-    found.map(|(_, engine)| choose_engine(dir, Some(engine), options)).transpose()
-}
-
 /// The name of a quarantined engine, without its number.
 const QUARANTINED_ENGINE_PREFIX: &str = "engine.refused-";
 
@@ -360,6 +366,10 @@ pub fn free_bytes(dir: &Path) -> io::Result<u64> {
 
 fn remove_folder(path: &Path) -> io::Result<()> {
     if path.try_exists()? { fs::remove_dir_all(path) } else { Ok(()) }
+}
+
+const fn format_at(version: ClusterVersion) -> u32 {
+    FORMAT_AT_CLUSTER_V1 + version.get() as u32 - 1
 }
 
 /// Returns the engine for a directory that records the engine `found`.
@@ -403,13 +413,13 @@ fn read_format_file(dir: &Path) -> Result<Option<(u32, EngineKind)>, OpenError> 
     let rest = text.strip_prefix(FORMAT_FILE_TEXT_PREFIX).unwrap_or_default().trim_end();
     let (number, engine) = rest.split_once(' ').unwrap_or((rest, EngineKind::Fjall.name()));
     match number.parse().ok() {
-        Some(format @ UNVERSIONED_FORMAT..=NEWEST_FORMAT) => {
+        Some(format @ OLDEST_FORMAT..=NEWEST_FORMAT) => {
             let engine =
                 engine.parse().map_err(|_| foreign("its FORMAT file names an unknown engine"))?;
             Ok(Some((format, engine)))
         }
         Some(found) if found > NEWEST_FORMAT => Err(OpenError::FormatTooNew { dir, found }),
-        Some(FORMAT_AT_CLUSTER_V1) => Err(OpenError::NotFinalized { dir }),
+        Some(FORMAT_AT_CLUSTER_V1..) => Err(OpenError::NotFinalized { dir }),
         Some(_) => Err(OpenError::FormatTooOld { dir }),
         None => Err(foreign("its FORMAT file is invalid")),
     }
@@ -488,13 +498,13 @@ mod tests {
     fn wrong_engine_or_unfinalized_upgrade_is_rejected_and_changes_nothing() {
         let mut cases = vec![
             ("3", None, "`quorate cluster finalize`"),
-            ("3 rocksdb", None, "`quorate cluster finalize`"),
-            ("4", Some(EngineKind::RocksDb), "uses the engine fjall"),
-            ("4 rocksdb", Some(EngineKind::Fjall), "uses the engine rocksdb"),
-            ("4 other", None, "unknown engine"),
+            ("4 rocksdb", None, "`quorate cluster finalize`"),
+            ("5", Some(EngineKind::RocksDb), "uses the engine fjall"),
+            ("5 rocksdb", Some(EngineKind::Fjall), "uses the engine rocksdb"),
+            ("5 other", None, "unknown engine"),
         ];
         if !EngineKind::RocksDb.is_compiled_in() {
-            cases.push(("4 rocksdb", None, "--features rocksdb"));
+            cases.push(("5 rocksdb", None, "--features rocksdb"));
         }
         for (format, engine, expected) in cases {
             let dir = tempfile::tempdir().unwrap();
@@ -525,11 +535,22 @@ mod tests {
     }
 
     #[test]
-    fn new_directory_starts_at_oldest_format() {
+    fn directory_gets_format_of_previous_release_before_it_is_written() {
         let dir = tempfile::tempdir().unwrap();
-        DataDirectory::open(dir.path(), DiskOptions::default()).unwrap();
-        let marker = fs::read_to_string(dir.path().join("FORMAT")).unwrap();
-        assert_eq!(marker, "quorate store 5\n");
+        let file = dir.path().join("FORMAT");
+        let format_after_open = |is_accepted| {
+            let opened =
+                crate::DiskEngine::open_if(dir.path(), DiskOptions::default(), &mut |_| {
+                    is_accepted
+                });
+            assert_eq!(opened.is_ok(), is_accepted);
+            fs::read_to_string(&file).unwrap()
+        };
+        assert_eq!(format_after_open(true), "quorate store 6\n");
+        for (found, is_accepted, left) in [(5, false, 5), (5, true, 6), (7, true, 7)] {
+            fs::write(&file, format!("quorate store {found}\n")).unwrap();
+            assert_eq!(format_after_open(is_accepted), format!("quorate store {left}\n"));
+        }
     }
 
     #[test]

@@ -22,7 +22,6 @@ pub(crate) mod key_layout;
 pub(crate) mod lifecycle;
 pub(crate) mod maintenance;
 mod metadata_backup;
-mod old_directory;
 mod reader;
 pub(crate) mod statistics;
 pub(crate) mod writer;
@@ -83,7 +82,6 @@ impl DiskEngine {
         options: DiskOptions,
         is_accepted: &mut dyn FnMut(&DiskReader) -> bool,
     ) -> Result<(Self, OpenReport), OpenError> {
-        old_directory::check(dir, options)?;
         let reason = match Self::try_open(dir, options, is_accepted) {
             Err(OpenError::Corrupt { reason, .. }) if options.may_quarantine => reason,
             opened => return opened,
@@ -146,6 +144,7 @@ impl DiskEngine {
         if !is_accepted(&reader) {
             return Err(OpenError::Rejected { dir: dir.to_owned() });
         }
+        directory.raise_old_format().map_err(|error| OpenError::io(dir, &error))?;
         // The engine may have created its directory.
         directory.sync().map_err(|error| OpenError::io(dir, &error))?;
         let sequence = started.sequence;

@@ -30,8 +30,6 @@ use std::{
     sync::Arc,
 };
 
-use bytes::Bytes;
-
 use self::{
     adapter::RocksAdapter,
     database::{COMMIT_COUNT_KEY, Database, file_number},
@@ -48,15 +46,6 @@ use crate::{
     last_commit_marker::MarkedCommit,
     options::DiskOptions,
 };
-
-/// Reads one key of a closed database, without changing any file.
-pub(crate) fn get_read_only(
-    engine: &Path,
-    options: DiskOptions,
-    key: &[u8],
-) -> Result<Option<Bytes>, ReadError> {
-    Database::open_read_only(engine, options)?.get(key)
-}
 
 /// Opens or creates the engine of a data directory.
 pub(crate) fn open(

@@ -4,7 +4,7 @@
 //! log is read instead. If a newer entry was lost, an overwritten or deleted one reappears, so the result
 //! must never be served or merged without an operator's decision.
 
-pub(crate) mod fjall;
+mod fjall;
 pub(crate) mod source;
 
 use std::{collections::BTreeMap, convert::Infallible, io, iter, path::Path};

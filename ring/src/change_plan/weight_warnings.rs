@@ -78,9 +78,6 @@ fn explain_imbalance(
         |member| format!("quorate ring stage weight {} {}", member.name, member.weight),
     );
     let reason = match plan.balancing.get(site)? {
-        Balancing::AsInRelease05 => "the ring is balanced as in release 0.5 until the upgrade is \
-                                     finalized. After that, stage any node's weight again"
-            .to_owned(),
         Balancing::IfNodesChange => {
             format!("this change does not rebalance the nodes. To rebalance them too: {command}")
         }

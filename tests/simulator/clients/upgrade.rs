@@ -2,7 +2,7 @@
 //!
 //! All simulated nodes run the same code. A node of the previous release only reports an older version and
 //! ignores finalization messages. `oracle::upgrade_formats` checks that no other new format is used before
-//! finalization.
+//! finalization. A cluster that is too old for a rolling upgrade must finalize without the operator.
 
 use std::collections::BTreeSet;
 
@@ -42,12 +42,18 @@ pub struct Upgrade {
     is_proposed: bool,
 }
 
+impl Options {
+    fn is_rolling_upgrade(&self) -> bool {
+        self.upgrades && self.upgrades_from >= ClusterVersion::OLDEST
+    }
+}
+
 impl Upgrade {
     pub(crate) fn new(options: &Options) -> Self {
         let nodes = 0..options.nodes + options.spare;
         Self {
             rng: Rng::new(options.seed, 0x0c76),
-            old_nodes: nodes.filter(|_| options.upgrades).collect(),
+            old_nodes: nodes.filter(|_| options.is_rolling_upgrade()).collect(),
             reported_new: BTreeSet::new(),
             raise_requests: BTreeSet::new(),
             raised_nodes: BTreeSet::new(),
@@ -63,7 +69,7 @@ impl World {
 
     /// Schedules the operator's next step, at a pace that usually ends the upgrade in the middle of the run.
     pub(crate) fn plan_upgrade(&mut self) {
-        if self.options.upgrades {
+        if self.options.is_rolling_upgrade() {
             let mean = self.options.duration / (4 * self.processes.len() as u64);
             let at = self.now + self.upgrade.rng.exponential(mean);
             self.queue.push(at, Event::Upgrade);
@@ -116,10 +122,10 @@ impl World {
             if self.is_finalized() || self.violation.is_some() {
                 return Ok(());
             }
-            self.send_admin_to(
-                attempt % self.processes.len(),
-                MaintenanceRequest::Finalize.with_timeout(2_500),
-            );
+            if self.options.is_rolling_upgrade() {
+                let finalize = MaintenanceRequest::Finalize.with_timeout(2_500);
+                self.send_admin_to(attempt % self.processes.len(), finalize);
+            }
             self.run_until(self.now + 3_000 * MS);
         }
         let detail = "a healthy cluster cannot be finalized".to_owned();
@@ -133,7 +139,7 @@ impl World {
         machine: &Node,
         mut output: NodeOutput,
     ) -> Option<NodeOutput> {
-        if self.is_finalized() {
+        if self.is_finalized() || !self.options.is_rolling_upgrade() {
             return Some(output);
         }
         let mut is_understood = true;

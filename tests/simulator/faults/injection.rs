@@ -4,7 +4,6 @@
 //! copies.
 
 use bytes::Bytes;
-use quorate_model::format_gate::LOST_LOG_TAIL_GAP;
 use quorate_model::storage::{
     RecordKey, Table,
     cluster_state::META_CONFIG_KEY,
@@ -17,7 +16,7 @@ use quorate_model::storage::{
     lost_range::LostTokenRange,
     scan::{bucket_of_store_key, token_of_store_key},
 };
-use quorate_ring::{ClusterConfig, ConfigVoter, NodeUuid, Phase};
+use quorate_ring::{ConfigVoter, NodeUuid, Phase};
 use quorate_store::memory::{DiskImage, ValueCorruptionKind};
 
 use crate::{
@@ -334,10 +333,7 @@ impl World {
     fn corrupt_journal(&mut self, node: usize, duration: u64) {
         // A gap of all buckets would stay open in those that have a single replica.
         let has_replicated_buckets = !self.tokens.is_on && !self.options.sites.is_on();
-        let stored = self.processes[node].disk.synced(Table::Meta, META_CONFIG_KEY);
-        let config = stored.and_then(|bytes| ClusterConfig::from_bytes(&bytes).ok());
-        let is_refilled =
-            config.is_some_and(|it| LOST_LOG_TAIL_GAP.is_enabled_at_version(it.version));
+        let is_refilled = self.processes[node].disk.synced(Table::Meta, META_CONFIG_KEY).is_some();
         if self.may_lose_directory() && has_replicated_buckets && is_refilled {
             self.lose_log_tail(node, Some(duration));
         } else if self.may_lose_directory() {

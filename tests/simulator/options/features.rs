@@ -141,9 +141,13 @@ impl Options {
         self
     }
 
-    /// One run in five is a rolling upgrade.
+    /// One run in five is an upgrade. One in five of those starts from the oldest data that opens.
     pub(super) fn with_upgrade(mut self) -> Self {
-        self.upgrades = Rng::new(self.seed, 0x0c75).chance(200_000);
+        let mut rng = Rng::new(self.seed, 0x0c75);
+        self.upgrades = rng.chance(200_000);
+        if rng.chance(200_000) {
+            self.upgrades_from = quorate_ring::ClusterVersion::new(3);
+        }
         self
     }
 

@@ -159,7 +159,7 @@ impl CounterRead<'_> {
                             && known.is_acknowledged
                             && known.began + RETRY_WINDOW < self.at,
                         GUARANTEE,
-                        "an increment was retried late, or before the upgrade was finalized",
+                        "an increment was retried late",
                     )
             };
             if count < least

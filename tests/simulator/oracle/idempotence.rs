@@ -19,8 +19,7 @@ pub const OP_ID_WINDOW: usize = 32;
 
 /// The reason that oracles record when they tolerate a replaced value that has come back through a late
 /// retry.
-pub(super) const OP_ID_FORGOTTEN: &str =
-    "a write was retried late, with wrong clocks, or before the upgrade was finalized";
+pub(super) const OP_ID_FORGOTTEN: &str = "a write was retried late, or with wrong clocks";
 
 /// Checks that a write is rejected for a reused operation id only if the id was reused.
 pub fn check_rejection(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> CheckResult {

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::node::Node;
 use quorate_model::versions::{Actor, OP_ID_RETENTION_MS, RETRIED_OPS_MAX};
-use quorate_ring::{ClusterVersion, MemberId};
 use quorate_runtime::effect::observability_event::Event;
 use quorate_wire::{Limit, OpIdParts, Request, Response};
 
@@ -33,9 +32,6 @@ pub struct MarkedRetries {
     pub(super) forwarded: BTreeSet<OpIndex>,
     /// For a replaced write: whether every coordinator that replaced it had applied its retry before.
     is_replaced_knowingly: BTreeMap<OpIndex, bool>,
-    /// The nodes that were seen to use the newest cluster version, and when that was first true of all.
-    finalized: BTreeSet<MemberId>,
-    finalized_at: Option<u64>,
 }
 
 impl MarkedRetries {
@@ -75,23 +71,9 @@ impl World {
     }
 
     /// Returns the time from which a write must have begun for the retry watermark to cover an attempt that
-    /// is applied now. The watermark covers the retry window, once all members have finalized the upgrade.
-    pub(crate) fn watermark_covers_writes_since(&mut self) -> u64 {
-        if !self.options.upgrades {
-            return self.now.saturating_sub(RETRY_WINDOW);
-        }
-        let retries = &mut self.history.retries;
-        for process in &self.processes {
-            let version = process.machine.as_ref().map(|node| node.state_view().config().version);
-            retries
-                .finalized
-                .extend((version == Some(ClusterVersion::NEWEST)).then_some(process.id));
-        }
-        let mut members = self.rings.newest().ring.members().iter();
-        if members.all(|member| retries.finalized.contains(&member.id)) {
-            retries.finalized_at.get_or_insert(self.now);
-        }
-        retries.finalized_at.unwrap_or(u64::MAX).max(self.now.saturating_sub(RETRY_WINDOW))
+    /// is applied now. The watermark covers the retry window.
+    pub(crate) const fn watermark_covers_writes_since(&self) -> u64 {
+        self.now.saturating_sub(RETRY_WINDOW)
     }
 
     /// Returns the median of the members' wall clocks in Unix milliseconds, which defines cluster time.

@@ -17,10 +17,9 @@ pub(crate) const GUARANTEE: &str = "rolling upgrade";
 
 /// The keys of the node's own state, each with the magic and format version that its value begins with. A key
 /// that ends with a slash is a prefix. `decree` and `directory-version` include a released cluster version.
-const META_FORMATS: [(&[u8], &[u8]); 22] = [
+const META_FORMATS: [(&[u8], &[u8]); 21] = [
     (b"aside-run", b"\x01"),
     (b"aside/", b"\x01"),
-    (b"decree", b"QDCR\x04\0\x03"),
     (b"decree", b"QDCR\x04\0\x04"),
     (b"decree-clean", b""),
     (b"decree-pulled-by", b"QTRF\x01"),

@@ -442,7 +442,6 @@ fn requests_match_golden_bytes() {
     }
 }
 
-/// Clients of 0.5.0 send these fields even if they have their defaults.
 #[test]
 fn defaults_in_requests_may_be_stated() {
     let get = b"\x85\xa6bucket\xa1b\xa3key\xc4\x01k\xa1r\x02\xa2pr\xc0\xaatimeout_ms\xcd\x01\xf4";

@@ -75,7 +75,7 @@ pub(crate) fn locally_known_status(
 }
 
 /// Returns the offset of a running node's clock from the median. The node's own figure is the most recent,
-/// but nodes have the same median only while it is confirmed, and a node of release 0.5.0 reports no figure.
+/// but nodes have the same median only while it is confirmed.
 fn clock_offset_ms(
     cluster: &Cluster,
     clock: &HybridClock,

@@ -6,8 +6,11 @@
 //!
 //! A node could be rolled back just after step 1, so only step 2 proves that no older release will see a new
 //! format. Every step is idempotent, so repeating the request through any node completes an interrupted one.
+//!
+//! A cluster below [`ClusterVersion::OLDEST`] takes only step 3, and needs no request. The server starts its
+//! nodes only once all members run this release, which cannot write that cluster's formats.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, ClusterVersion, MemberId};
@@ -22,7 +25,10 @@ use quorate_wire::{
     ErrorBody, ErrorCode, MaintenanceReply, Response, upgrade::check_no_older_release,
 };
 
-use super::config_change::{ConfigChange, ConfigChangeOp, ConfigChangeReply, serving_nodes};
+use super::{
+    ConfigAgreement,
+    config_change::{ConfigChange, ConfigChangeOp, ConfigChangeReply, serving_nodes},
+};
 use crate::admin::status::{has_left_ring, recently_departed};
 
 const RETRY_ADVICE: &str =
@@ -54,6 +60,19 @@ pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin, timeout_ms: u32) {
     op.releases
         .start_resend_timer(cx, ResendTimer::fixed_interval(cx.limits.replica_timeout_max / 2));
     cx.spawn(handle, op);
+}
+
+/// Proposes the newest cluster version, if this release does not support the present one.
+pub(crate) fn propose_if_version_is_too_old(cx: &mut Cx<'_>, agreement: &mut ConfigAgreement) {
+    let config = &cx.cluster.config;
+    if config.check_upgrade_finalized().is_err()
+        && config.voter_data_dir_id(cx.cluster.me).is_some()
+        && !agreement.is_proposing()
+        && agreement.is_turn_to_propose(cx, Duration::ZERO)
+    {
+        let next = config.with_cluster_version(ClusterVersion::NEWEST);
+        agreement.propose(cx, &next, None);
+    }
 }
 
 /// Returns the nodes that must take part. Former members that are down are exempt: they may never return.

@@ -19,7 +19,7 @@ use quorate_wire::{ErrorBody, ErrorCode, Response, RingRequest, WithTimeout};
 
 use crate::{
     admin::maintenance::transfer_share,
-    agreement::{bucket_changes, decode_chosen_config},
+    agreement::{bucket_changes, decode_chosen_config, finalize_upgrade},
     node::components::Components,
     recovery::gc_epochs::clear_left_ring_flag,
     ring_changes::{
@@ -36,6 +36,7 @@ impl Components {
         for request in self.polling.take_ready_requests(cx, &self.reports) {
             self.resume_ring_command(cx, &request);
         }
+        finalize_upgrade::propose_if_version_is_too_old(cx, &mut self.agreement);
         self.recovery.quarantine_on_rejoin(cx);
         if !cx.copies().may_store() {
             return;

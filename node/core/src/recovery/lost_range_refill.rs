@@ -23,12 +23,9 @@ mod suspect_records;
 use std::{collections::BTreeSet, time::Duration};
 
 use quorate_gossip::Instant;
-use quorate_model::{
-    format_gate::LOST_LOG_TAIL_GAP,
-    storage::{
-        BucketId, IoId,
-        lost_range::{LostRangeChanges, LostTokenRange, RecordLossEvent},
-    },
+use quorate_model::storage::{
+    BucketId, IoId,
+    lost_range::{LostRangeChanges, LostTokenRange, RecordLossEvent},
 };
 use quorate_ring::{ClusterConfig, MemberId, Phase, RingEpoch, Token};
 use quorate_runtime::{
@@ -424,9 +421,7 @@ impl LostRangeRefill {
     pub(crate) fn config_accepting_strong_loss(&self, cx: &Cx<'_>) -> Option<ClusterConfig> {
         let cluster = cx.cluster;
         // A lost log keeps the node out of all reads, so it cannot wait for the end of a ring change.
-        let may_propose = cluster.config.phase == Phase::Stable
-            || cx.copies().has_lost_commits()
-                && LOST_LOG_TAIL_GAP.is_enabled_at_version(cluster.cluster_format_version());
+        let may_propose = cluster.config.phase == Phase::Stable || cx.copies().has_lost_commits();
         (may_propose && self.strong_loss_needs_new_config(cx)).then(|| {
             let note = format!("{} has lost records", cluster.member_name(cluster.me));
             raise_version_floors(cx, cluster.config.with_suspended_members(&[], note))

@@ -8,7 +8,7 @@ use std::{
 
 use litemap::LiteMap;
 use quorate_gossip::Instant;
-use quorate_model::{format_gate, storage::scan::StoreRange};
+use quorate_model::storage::scan::StoreRange;
 use quorate_ring::{
     Change, ChangePlan, ClusterConfig, MemberId, Phase, Ring, SHARDS_MAX, Shard, ShardCount,
     StagedChanges,
@@ -106,10 +106,8 @@ pub(super) fn respond_with_plan(
     };
     let call =
         ReadRange { fence: EpochFence::Off, ..ReadRange::new(kind, StoreRange::default(), 1) };
-    let can_measure =
-        format_gate::SIZE_SAMPLES.is_enabled_at_version(cx.cluster.cluster_format_version());
     let mut members: Vec<MemberId> = plan.old.members().iter().map(|member| member.id).collect();
-    members.retain(|node| can_measure && cx.cluster.is_up(*node) && !plan.dead.contains(node));
+    members.retain(|node| cx.cluster.is_up(*node) && !plan.dead.contains(node));
     let finish = move |cx: &mut Cx<'_>, samples: Vec<(MemberId, BucketSizeSample)>| {
         let (cluster, plan) = (cluster.clone(), plan.clone());
         cx.out.push(NodeOutput::Compute(Computation::new(move || {

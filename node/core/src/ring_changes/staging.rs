@@ -5,10 +5,7 @@
 
 use bytes::Bytes;
 use quorate_gossip::{Instant, MemberState};
-use quorate_model::{
-    format_gate,
-    storage::{Write, cluster_state::META_STAGED_CHANGES_KEY},
-};
+use quorate_model::storage::{Write, cluster_state::META_STAGED_CHANGES_KEY};
 use quorate_ring::{
     Change, ChangePlan, ClusterConfig, Member, MemberId, Phase, PlanError, RingEpoch, RingError,
     Shard, StagedChanges,
@@ -424,10 +421,7 @@ fn expand_into_ring_changes(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Ch
         StagedChange::Weight { node, weight } => Change::Weight(node, weight),
         StagedChange::Zone { node, zone } => Change::Zone(node, zone),
         StagedChange::Resize { partitions } => Change::Resize(partitions),
-        StagedChange::Shards { count } => {
-            format_gate::SHARDS.require_enabled(cx.cluster.cluster_format_version())?;
-            Change::Shards(count)
-        }
+        StagedChange::Shards { count } => Change::Shards(count),
         StagedChange::Placement { name, counts } => Change::Placement(name, counts),
         StagedChange::Bucket { name, target } => {
             cx.cluster.catalogue.find_active_generation(&name)?;

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use litemap::LiteMap;
 use quorate_gossip::Instant;
-use quorate_model::format_gate::HINT_LAG_REPORT;
 use quorate_ring::MemberId;
 use quorate_runtime::{
     cluster::Cluster,
@@ -36,9 +35,7 @@ impl AntiEntropy {
             self.next_tick = now;
         }
         let hints = cx.replica.hint_index().count() as u64;
-        let has_lag =
-            hints > 0 && HINT_LAG_REPORT.is_enabled_at_version(cx.cluster.cluster_format_version());
-        let delivered_until = cx.replica.hints_delivered_until(now).filter(|_| has_lag);
+        let delivered_until = cx.replica.hints_delivered_until(now).filter(|_| hints > 0);
         let body = TreeMessage::Roots(MerkleRoots {
             ready: self.forest.has_no_known_wrong_leaf()
                 && cx.replica.hint_index().has_indexed_all_hints(),

@@ -91,7 +91,7 @@ impl EventualWrite {
             watermark_ms: if rules.uses_timestamps {
                 now_ms
             } else {
-                cx.replica.watermark.for_write_at(cx.cluster.cluster_format_version(), now_ms)
+                cx.replica.watermark.for_write_at(now_ms)
             },
         };
         let is_resent = self.timing.retry.is_resent();

@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_ring::ClusterConfig;
 use quorate_wire::QuarantineReason;
 
 use super::{
@@ -23,7 +22,6 @@ use super::{
     secondary_index::META_BUILT_INDEXES_KEY,
     stale_record_quarantine::{self, META_IN_PROGRESS_KEY, QUARANTINE_PREFIX},
 };
-use crate::format_gate::LOST_LOG_TAIL_GAP;
 
 /// The metadata that describes the other tables. It must stay as old as they are.
 const KEYS_DESCRIBING_DATA: [&[u8]; 5] = [
@@ -42,8 +40,7 @@ const KEYS_OUTDATING_RECORDS: [&[u8]; 3] =
 /// Returns the batch that restores the node's metadata, and replaces the store's data-loss marker by a gap.
 ///
 /// `found` is the `Meta` table without the lost commits, and `saved` is its copy as of the last of them. No
-/// commit before the lost ones may be missing. Returns `None` if the node needs a new identity regardless,
-/// as it does until the upgrade is finalized.
+/// commit before the lost ones may be missing. Returns `None` if the node needs a new identity regardless.
 #[must_use]
 pub fn recovery_writes(
     found: &BTreeMap<Bytes, Bytes>,
@@ -52,8 +49,7 @@ pub fn recovery_writes(
     let uuid = |rows: &BTreeMap<Bytes, Bytes>| {
         Some(Identity::from_bytes(rows.get(META_IDENTITY_KEY)?).ok()?.uuid)
     };
-    let version = ClusterConfig::from_bytes(saved.get(META_CONFIG_KEY)?).ok()?.version;
-    if !LOST_LOG_TAIL_GAP.is_enabled_at_version(version)
+    if !saved.contains_key(META_CONFIG_KEY)
         || uuid(found)? != uuid(saved)?
         || saved.contains_key(DATA_LOSS_MARKER_KEY)
     {
@@ -87,7 +83,7 @@ pub fn recovery_writes(
 
 #[cfg(test)]
 mod tests {
-    use quorate_ring::{ClusterVersion, Member, MemberId, NodeUuid, PartitionCount, Ring};
+    use quorate_ring::{ClusterConfig, Member, MemberId, NodeUuid, PartitionCount, Ring};
 
     use super::*;
     use crate::storage::{
@@ -109,21 +105,14 @@ mod tests {
     fn metadata(uuid: u128, keys: &[&'static [u8]]) -> Rows {
         let started = identity_for_startup(None, 1, MemberId::new(1), false, NodeUuid::new(uuid));
         let rows = keys.iter().map(|key| (Bytes::from_static(key), "x".into())).collect();
-        with_config(apply(rows, started.unwrap().1), ClusterVersion::V4, "")
+        with_config(apply(rows, started.unwrap().1), "")
     }
 
-    fn with_config(rows: Rows, version: ClusterVersion, note: &str) -> Rows {
+    fn with_config(rows: Rows, note: &str) -> Rows {
         let member = Member::new("n1", "127.0.0.1:1", "z", 1).unwrap();
         let ring = Ring::initial(vec![member], PartitionCount::new(8).unwrap(), 0, 3).unwrap();
-        let second = ClusterConfig::initial(ring).with_data_dir_ids(&[], note.to_owned());
-        let config = ClusterConfig { version, ..second };
+        let config = ClusterConfig::initial(ring).with_data_dir_ids(&[], note.to_owned());
         apply(rows, vec![Write::put_meta(META_CONFIG_KEY, config.to_bytes().into())])
-    }
-
-    #[test]
-    fn node_is_rebuilt_while_it_can_be_rolled_back() {
-        let rows = with_config(metadata(1, &[]), ClusterVersion::V3, "");
-        assert_eq!(recovery_writes(&rows, &rows), None);
     }
 
     #[test]
@@ -150,7 +139,7 @@ mod tests {
         for with in [
             metadata(1, &[META_GC_EPOCHS_KEY]),
             metadata(1, &[META_IN_PROGRESS_KEY]),
-            with_config(without.clone(), ClusterVersion::V4, "later"),
+            with_config(without.clone(), "later"),
         ] {
             for (found, saved) in [(&with, &without), (&without, &with)] {
                 let writes = recovery_writes(found, saved).unwrap();

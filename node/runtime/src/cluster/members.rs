@@ -12,7 +12,7 @@ use std::{sync::Arc, time::Duration};
 
 use litemap::LiteMap;
 use quorate_gossip::MemberState;
-use quorate_model::{format_gate, storage::Write};
+use quorate_model::storage::Write;
 use quorate_ring::{
     ClusterConfig, MEMBERS_MAX, Member, MemberId, Ring, RingEpoch, Shard, check_address,
 };
@@ -107,9 +107,6 @@ impl Cluster {
         out: &mut Outbox,
         member: &Member,
     ) -> Result<JoinResponse, ErrorBody> {
-        if member.shard != Shard::FIRST && self.config.member(member.id).is_none() {
-            format_gate::SHARDS.require_enabled(self.cluster_format_version())?;
-        }
         match self.config.member(member.id) {
             Some(known) => self.handle_member_rejoin(out, &known.clone(), member)?,
             None => self.register_joining_node(out, member)?,
@@ -166,8 +163,7 @@ impl Cluster {
 
     /// Records [`MemberRecord::states_default_weight`] from the join request of a pending member.
     pub fn record_stated_weight(&mut self, out: &mut Outbox, node: MemberId, is_stated: bool) {
-        if format_gate::STATED_DEFAULT_WEIGHT.is_enabled_at_version(self.cluster_format_version())
-            && let Some(pending) = self.pending_members.get_mut(&node)
+        if let Some(pending) = self.pending_members.get_mut(&node)
             && pending.states_default_weight != is_stated
         {
             pending.states_default_weight = is_stated;

@@ -14,7 +14,7 @@ pub struct Fetch {
     #[serde(rename = "full_max")]
     pub digest_threshold: Option<u32>,
     /// The hash of a record that the sender has, or is reading. A replica with the same bytes does not send
-    /// them. Release 0.5.0 uses another hash function, so its records never match.
+    /// them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "known")]
     pub cached_hash: Option<RecordHash>,

@@ -1,9 +1,6 @@
 //! What writes need to know about the retry watermark, and what they report to it. `retry_watermark` in
 //! `quorate-dynamo` explains the watermark, and advances it.
 
-use quorate_model::format_gate::RETRY_WATERMARK;
-use quorate_ring::ClusterVersion;
-
 /// How far the watermark may trail cluster time, in milliseconds: a day, and an hour for the repair after it.
 /// Otherwise a dead member would keep all ids for ever.
 const WATERMARK_LAG_MAX_MS: u64 = 25 * 3_600 * 1_000;
@@ -21,11 +18,7 @@ pub struct RetryWatermark {
 
 impl RetryWatermark {
     /// Returns the time by which a write at cluster time `now_ms` ages the ids of its key.
-    pub fn for_write_at(&self, version: ClusterVersion, now_ms: u64) -> u64 {
-        if RETRY_WATERMARK.is_enabled_at_version(version) {
-            self.at_ms.unwrap_or(0).max(now_ms.saturating_sub(WATERMARK_LAG_MAX_MS))
-        } else {
-            now_ms
-        }
+    pub fn for_write_at(&self, now_ms: u64) -> u64 {
+        self.at_ms.unwrap_or(0).max(now_ms.saturating_sub(WATERMARK_LAG_MAX_MS))
     }
 }

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     fs, io,
     panic::{AssertUnwindSafe, catch_unwind},
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
 };
 
@@ -29,7 +29,8 @@ pub(super) fn open(
     let descriptors = Arc::new(DescriptorTable::new(OPEN_FILES_MAX));
     let mut sources: Vec<Box<dyn SalvageSource>> = Vec::new();
     let mut buffered = InMemorySalvagedEntries::default();
-    for path in sstable_paths(engine)? {
+    // Keyspace 0 holds fjall's own settings.
+    for path in files_with_extensions(&engine.join("keyspaces/1/tables"), &[""])? {
         // The leading entries that the index can reach need not be kept in memory.
         let mut indexed = 0;
         if let Some(table) = open_sstable(&path, &cache, &descriptors) {
@@ -64,31 +65,6 @@ pub(super) fn open(
     }
     sources.push(Box::new(buffered));
     Ok(sources)
-}
-
-/// Returns some value that `key` has or had. Unlike [`open`], this does not read whole SSTables.
-pub(crate) fn find_any_value(engine: &Path, key: &[u8]) -> io::Result<Option<Bytes>> {
-    let cache = Arc::new(Cache::with_capacity_bytes(CACHE_BYTES));
-    let descriptors = Arc::new(DescriptorTable::new(OPEN_FILES_MAX));
-    for path in sstable_paths(engine)? {
-        let table = open_sstable(&path, &cache, &descriptors).ok_or(io::ErrorKind::InvalidData)?;
-        if let Some(entry) = table.range(Slice::new(key)..=Slice::new(key)).next() {
-            return Ok(Some(Bytes::copy_from_slice(&entry.map_err(io::Error::other)?.value)));
-        }
-    }
-    for path in files_with_extensions(engine, &["jnl"])? {
-        let mut entries = InMemorySalvagedEntries::default();
-        read_journal(&fs::read(path)?, &mut entries);
-        if let Some((_, value)) = entries.get(key) {
-            return Ok(Some(value));
-        }
-    }
-    Ok(None)
-}
-
-fn sstable_paths(engine: &Path) -> io::Result<Vec<PathBuf>> {
-    // Keyspace 0 holds fjall's own settings.
-    files_with_extensions(&engine.join("keyspaces/1/tables"), &[""])
 }
 
 fn open_sstable(

@@ -36,7 +36,7 @@ pub(crate) fn propose_next_phase(
     let uuid = |node| reports.directory_uuid_of(cx, announced, node);
     // An old owner may have lost its disk without this node's knowledge, so that the new owners lack its
     // versions. They assign versions from `Switched` on. The end of the change raises the floors again,
-    // because a node of release 0.5.0 may have proposed the switch.
+    // because a stored switch may date from release 0.5.0, which did not.
     let next = if !replaced.is_empty() {
         config.with_data_dir_ids(&replaced, config.note.clone())
     } else if config.phase == Phase::Moving {

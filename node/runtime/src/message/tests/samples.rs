@@ -511,7 +511,7 @@ fn ring() -> Vec<Message> {
         RingMessage::FetchConfig,
         RingMessage::Confirm(ConfirmEpoch { epoch }),
         RingMessage::Confirmed,
-        RingMessage::RaiseDirectoryVersion(quorate_ring::ClusterVersion::V2),
+        RingMessage::RaiseDirectoryVersion(quorate_ring::ClusterVersion::new(2)),
         RingMessage::ProgressReport(progress),
         RingMessage::Staged(VALUE),
         RingMessage::StagedAck(9),

@@ -5,7 +5,7 @@ use quorate_model::storage::{
     Table, Write,
     cluster_state::{META_CONFIG_KEY, META_DATA_DIR_VERSION_KEY, META_SCRUB_KEY},
 };
-use quorate_ring::{ClusterConfig, ClusterVersion, UpgradeNotFinalized};
+use quorate_ring::{ClusterConfig, ClusterVersion};
 use quorate_runtime::{
     effect::observability_event::Event,
     message::{Message, RpcId, ring_change::RingMessage},
@@ -62,16 +62,15 @@ fn lone_initial_member_reports_no_unfinished_upgrade() {
 }
 
 #[test]
-fn config_of_unfinalized_upgrade_stops_only_bootstrapping_node() {
-    let mut initial_member = Fixture::with_data_dir_announce_verdict(3, None);
-    let mut old = initial_member.config().with_data_dir_ids(&[], String::new());
-    old.version = ClusterVersion::V2;
-    for (fixture, stops) in [(&mut initial_member, true), (&mut Fixture::new(3), false)] {
-        let before = fixture.read_from_disk(Table::Meta, META_CONFIG_KEY);
-        let (id, message) = (RpcId(0), RingMessage::ClusterConfig(old.to_bytes().into()));
+fn empty_initial_member_waits_until_its_old_cluster_is_finalized() {
+    let mut fixture = Fixture::with_data_dir_announce_verdict(3, None);
+    let mut old = fixture.config().with_data_dir_ids(&[], String::new());
+    old.version = ClusterVersion::new(3);
+    let finalized = old.with_cluster_version(ClusterVersion::NEWEST);
+    for (config, is_stored) in [(old, false), (finalized, true)] {
+        let bytes = Bytes::from(config.to_bytes());
+        let (id, message) = (RpcId(0), RingMessage::ClusterConfig(bytes.clone()));
         fixture.receive(2, Message::Ring { id, message });
-        let reason = UpgradeNotFinalized.to_string();
-        assert_eq!(fixture.events.contains(&Event::UnreadableConfig { reason }), stops);
-        assert_eq!(fixture.read_from_disk(Table::Meta, META_CONFIG_KEY), before);
+        assert_eq!(fixture.read_from_disk(Table::Meta, META_CONFIG_KEY) == Some(bytes), is_stored);
     }
 }
