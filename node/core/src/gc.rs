@@ -54,8 +54,9 @@
 //!   longer than ids are kept anyway. This is the only rule that depends on time. Its failure can
 //!   duplicate a write, never lose one.
 //! - *A member's disk is full*, so it cannot store the fence, and the round fails. The others have raised
-//!   their GC epochs all the same. The member serves reads under the GC epoch that they report, which is
-//!   harmless for the same reason as a read after the fence.
+//!   their GC epochs all the same, and the member adopts theirs without storing it. After a restart it could
+//!   confirm that fence after all. What it has read from owners is harmless then, because they had voted.
+//!   Its hints are not, so it keeps them, and thereby rejects the fence, until the GC epoch is on its disk.
 //! - *A member was away.* Nothing is purged while a member is absent. A node that left the ring,
 //!   or was removed from it, keeps its old GC epochs. GC epochs begin with the ring's epoch, so
 //!   any fence that it missed is above all GC epochs it ever had. Its old records are therefore

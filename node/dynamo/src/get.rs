@@ -46,7 +46,7 @@ use quorate_runtime::{
     },
     replica::{CorruptionId, JobResult, OpHandle, Rejection},
 };
-use quorate_wire::{ErrorBody, Limit};
+use quorate_wire::ErrorBody;
 
 pub(crate) use self::coordinator_state::ReadRequester;
 use self::{
@@ -181,11 +181,7 @@ impl ReadOp {
         let ReadPhase::Repairing(repairing) = &mut self.phase else {
             return read.next_wakeup();
         };
-        // A node that cannot store a new GC epoch gets no `Input::GcEpochRaised`.
-        let is_outdated =
-            read.initial_gc_epoch < cx.replica.gc_epoch_for_reads(read.record_key.token);
         match outcome.rejection {
-            Some(RepairFailure::Limit(Limit::GcEpoch)) if is_outdated => self.restart(cx),
             None => repairing.on_stored(cx, read, outcome.replica),
             Some(why) => repairing.on_rejected(cx, read, outcome.replica, why),
         }

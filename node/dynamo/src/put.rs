@@ -40,7 +40,7 @@ pub(crate) use self::coordinator_state::WriteCoordinator;
 use self::{
     apply_locally::LocalApplyPhase,
     coordinator_state::{NextWriteStep, PreReadResult, check_quorum_given_reachability},
-    forward::ForwardOp,
+    forward::{CoordinatorCandidates, ForwardOp},
     pre_read_phase::WritePreparation,
     replicate::{RecordSender, ReplicationPhase},
     response::AppliedWrite,
@@ -103,13 +103,8 @@ fn replicate(
 ) -> WritePhase {
     let write = &coordinator.write;
     let record = applied.stored.bytes.clone();
-    let sender = RecordSender::new(
-        cx,
-        coordinator.first_rpc,
-        coordinator.local_copy_location(),
-        record,
-        overwrite,
-    );
+    let sender =
+        RecordSender::new(cx, coordinator.first_rpc, write.record_key.clone(), record, overwrite);
     let quorum = coordinator.quorum.clone();
     let mut replication = ReplicationPhase::new(sender, quorum, write.sloppy, coordinator.deadline);
     if let Some(owner) = coordinator.fallback_for {
@@ -160,6 +155,19 @@ impl WriteOp {
                         if applied.is_included_in_record(&latest) =>
                     {
                         replication.resend_newer_record(cx, &latest.bytes);
+                    }
+                    // The GC epoch has risen, and the record cannot be read again. A write from a peer is
+                    // retried by that peer.
+                    JobResult::Read(_) if replication.has_full_disk_rejected_record() => {
+                        if let Some(request) = coordinator.request.take() {
+                            applied.record_unknown_outcome(cx);
+                            let to =
+                                CoordinatorCandidates::for_eventual_write(cx, &coordinator.write);
+                            let (origin, deadline) = (coordinator.origin, coordinator.deadline);
+                            return ForwardOp::retry_abandoned_write(
+                                cx, origin, *request, to, deadline,
+                            );
+                        }
                     }
                     JobResult::Coordinated { .. } => {
                         unreachable!("a write creates at most one version")

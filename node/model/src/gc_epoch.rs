@@ -8,8 +8,8 @@
 //! 2. Every member raises its GC epoch, durably, before a tombstone is purged.
 //! 3. A node rejects a record whose GC epoch is below its own. The sender then reads the record again.
 //!
-//! A node whose disk is full cannot raise its GC epoch. Its reads may carry a higher one that it has learned
-//! from a peer; see [`epoch_for_reads`](crate::storage::gc_epochs::GcEpochs::epoch_for_reads).
+//! A node whose disk is full confirms no fence. It still adopts the GC epoch that its peers report, so that
+//! they accept its records.
 //!
 //! A node has one GC epoch for each *slot*, a 256th of the token space, so that a GC round disturbs few
 //! requests. `storage::gc_epochs` stores them, and `gc` raises them.

@@ -213,11 +213,6 @@ impl Replica {
         self.gc_epochs.epoch_of_slot(slot_of_token(token))
     }
 
-    /// Returns the GC epoch under which a read of this token begins; see [`GcEpochs::epoch_for_reads`].
-    pub fn gc_epoch_for_reads(&self, token: u64) -> GcEpoch {
-        self.gc_epochs.epoch_for_reads(slot_of_token(token))
-    }
-
     /// Returns the state of this node's copies, which decides whether they may count.
     pub const fn copies(&self) -> &LocalCopies {
         &self.copies

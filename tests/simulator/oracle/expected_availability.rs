@@ -432,9 +432,6 @@ impl World {
             Some(_) if self.session_awaited_replica(node, key, waiting) => {
                 exempt("availability", "a session has waited for a replica that was away");
             }
-            Some(error) if self.full_coordinator_lacks_gc_epoch(waiting, error) => {
-                exempt("availability", "a coordinator's disk is too full to store a GC epoch");
-            }
             Some(error) => {
                 if let Some(cause) = cause {
                     return self.exempt_rejection(GUARANTEE, route, cause, error);
@@ -528,20 +525,6 @@ impl World {
         let away = owners.iter().filter(|owner| self.is_unreachable(node, **owner));
         let away = away.count() * usize::from(self.health.changed_at <= began);
         NodeCount { nodes: replicas + fallbacks.count().min(away), replicas }
-    }
-
-    /// Returns whether a write has failed for a GC epoch that its coordinator could not store. This is a
-    /// known bug.
-    fn full_coordinator_lacks_gc_epoch(&self, waiting: &OpenRequest, error: &ErrorBody) -> bool {
-        let Call::Write(index) = waiting.attempt.call else {
-            return false;
-        };
-        let since = waiting.deadline.saturating_sub(waiting.attempt.timeout);
-        error.message.contains(&format!(": {}", Limit::GcEpoch))
-            && (0..self.processes.len()).any(|node| {
-                self.message_oracle.may_be_coordinator(node, index)
-                    && !self.is_healthy(node, HealthLevel::Writable, since)
-            })
     }
 
     /// Returns whether a write may have exceeded the limit of siblings. After several attempts, that is

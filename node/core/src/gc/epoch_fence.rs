@@ -35,8 +35,8 @@ impl TombstoneGcInitiator {
         body: GcMessage,
     ) -> Option<PendingGcEpochRaise> {
         match body {
-            // The round would raise the GC epoch of all other members, and they would then reject this node's
-            // hints and transfers in one more slot. The initiator repeats an outstanding vote.
+            // The round would raise the GC epoch of all other members in one more slot, and then fail.
+            // The initiator repeats an outstanding vote.
             GcMessage::Vote { slot, .. } if self.voter.is_disk_full => {
                 return Some(PendingGcEpochRaise {
                     slot,

@@ -132,7 +132,12 @@ impl Components {
             Some(AfterPersistAction::Quarantine) => {
                 self.recovery.on_quarantine_disk_full(cx);
             }
-            Some(AfterPersistAction::GcEpochRaised(_)) => self.gc.on_gc_epoch_disk_full(),
+            Some(AfterPersistAction::GcEpochRaised(raise)) => {
+                self.gc.on_gc_epoch_disk_full();
+                if shared.replica.gc_epochs.adopt_without_storing(raise.slot) {
+                    self.on_gc_epoch_raised(shared, [raise.slot]);
+                }
+            }
             Some(AfterPersistAction::AdoptConfig(_)) => undo_mark_left_ring(cx),
             Some(AfterPersistAction::LeftRingCleared(left)) => {
                 undo_clear_left_ring_flag(cx, left);

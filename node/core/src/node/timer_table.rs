@@ -9,7 +9,10 @@
 use quorate_gossip::Instant;
 use quorate_runtime::context::SharedState;
 
-use crate::node::components::{Components, HOUSEKEEPING_INTERVAL};
+use crate::{
+    node::components::{Components, HOUSEKEEPING_INTERVAL},
+    recovery::gc_epochs::store_adopted_gc_epochs,
+};
 
 struct Timer {
     /// Returns when the timer is due, or `None` while it is stopped. It runs after every input, so its cost
@@ -120,8 +123,8 @@ fn run_ring_coordination(components: &mut Components, shared: &mut SharedState) 
     components.on_ring_coordination_timeout(&mut shared.cx());
 }
 
-/// Drops expired entries from the node's tables, renews its lease of last-write-wins timestamps, and advances
-/// the retry watermark.
+/// Drops expired entries from the node's tables, renews its lease of last-write-wins timestamps, stores what
+/// a full disk has rejected, and advances the retry watermark.
 fn run_periodic_housekeeping(components: &mut Components, shared: &mut SharedState) {
     let now = shared.cluster.now.mono;
     shared.repairs.fail_timed_out_repairs(&mut shared.out, now);
@@ -129,6 +132,7 @@ fn run_periodic_housekeeping(components: &mut Components, shared: &mut SharedSta
     components.watchers.expire(now);
     shared.cx().forget_departed_clocks();
     shared.cx().renew_timestamp_lease();
+    store_adopted_gc_epochs(&mut shared.cx());
     advance_retry_watermark(components, shared);
     components.next_upkeep = now + HOUSEKEEPING_INTERVAL;
 }

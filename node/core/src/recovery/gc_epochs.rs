@@ -3,7 +3,8 @@
 //!
 //! A GC epoch rises in the fence step of a GC round, when another node rejects this node's records
 //! as too old, or when a member is suspended for a rebuild. The new GC epoch is in force once it is
-//! durable. Then every operation that holds records read earlier reads them again.
+//! durable; a peer's also if the disk is too full for it. Then every operation that holds records read
+//! earlier reads them again.
 
 use quorate_model::{
     gc_epoch::GcEpoch,
@@ -47,12 +48,23 @@ pub(crate) fn adopt_peer_gc_epoch(cx: &mut Cx<'_>, slot: u8, gc_epoch: GcEpoch) 
     if gc_epoch <= cx.replica.gc_epochs.epoch_of_slot(slot) {
         return;
     }
-    // Every rejected request reports the GC epoch again until it is durable here. Writing it each time
-    // would delay storing the next GC epoch, and so cause ever more reports.
-    if cx.out.is_storing_gc_epoch(slot, gc_epoch) {
-        return;
+    cx.replica.gc_epochs.begin_adoption(slot, gc_epoch);
+    store_adopted_gc_epoch(cx, slot, gc_epoch);
+}
+
+/// Tries again to store the adopted GC epochs that a full disk has rejected.
+pub(crate) fn store_adopted_gc_epochs(cx: &mut Cx<'_>) {
+    for (slot, gc_epoch) in cx.replica.gc_epochs.unstored().collect::<Vec<_>>() {
+        store_adopted_gc_epoch(cx, slot, gc_epoch);
     }
-    store_gc_epoch(cx, PendingGcEpochRaise { slot, gc_epoch, fence: None });
+}
+
+fn store_adopted_gc_epoch(cx: &mut Cx<'_>, slot: u8, gc_epoch: GcEpoch) {
+    // Every rejected request reports the GC epoch again until it is in force here. Writing it each time
+    // would delay storing the next GC epoch, and so cause ever more reports.
+    if !cx.out.is_storing_gc_epoch(slot, gc_epoch) {
+        store_gc_epoch(cx, PendingGcEpochRaise { slot, gc_epoch, fence: None });
+    }
 }
 
 impl Recovery {

@@ -475,13 +475,13 @@ fn full_node_behind(gc_epoch: GcEpoch) -> (Fixture, Message) {
 }
 
 #[test]
-fn full_replica_responds_under_reported_gc_epoch_unless_it_has_missed_a_purge() {
+fn full_replica_responds_under_reported_gc_epoch_unless_it_has_missed_a_configuration() {
     let epoch = Fixture::new(3).config().epoch;
     let later = RingEpoch::new(epoch.get() + 1);
     let after_suspension = GcEpoch::first_in_ring_epoch(later);
     for (reported, expected) in [
         (GcEpoch::ZERO.next(epoch), GcEpoch::ZERO.next(epoch)),
-        (after_suspension, after_suspension),
+        (after_suspension, GcEpoch::ZERO),
         (GcEpoch::ZERO.next(later), GcEpoch::ZERO),
     ] {
         let (mut fixture, report) = full_node_behind(reported);
@@ -497,15 +497,13 @@ fn full_replica_responds_under_reported_gc_epoch_unless_it_has_missed_a_purge() 
 }
 
 #[test]
-fn full_coordinator_repairs_under_lowest_gc_epoch_of_the_responses() {
+fn full_coordinator_repeats_read_under_reported_gc_epoch() {
     let raised = GcEpoch::ZERO.next(Fixture::new(3).config().epoch);
-    for of_response in [raised, GcEpoch::ZERO] {
+    for (of_response, expected) in [(raised, &[raised][..]), (GcEpoch::ZERO, &[])] {
         let (mut fixture, report) = full_node_behind(raised);
         read_with_stale_replica(&mut fixture, 2);
-        let (from, id) = fixture.take_replicate_messages()[0];
+        let (from, _) = fixture.take_replicate_messages()[0];
         fixture.receive_from(from, report);
-        let verdict = WriteAck::Overloaded(Limit::GcEpoch);
-        fixture.receive_from(from, Message::Replicated { id, verdict });
 
         let (from, id) = take_fetches(&mut fixture)[0];
         let mut response = fetch_reply(id, ReplicaKeyState::Absent);
@@ -516,6 +514,6 @@ fn full_coordinator_repairs_under_lowest_gc_epoch_of_the_responses() {
         let repairs = fixture.take_sent_messages(|message| {
             if let Message::Replicate { gc_epoch, .. } = message { Some(*gc_epoch) } else { None }
         });
-        assert_eq!(repairs, [(from, of_response)]);
+        assert_eq!(repairs.into_iter().map(|(_, gc_epoch)| gc_epoch).collect::<Vec<_>>(), expected);
     }
 }

@@ -111,8 +111,6 @@ pub(super) struct ReadCoordinator {
     /// True once no hint holds the session's versions that the replicas lack.
     pub(super) has_ruled_out_hints: bool,
     /// This node's GC epoch when the read began, or was last restarted.
-    pub(super) initial_gc_epoch: GcEpoch,
-    /// The GC epoch of the result: the lowest of the initial one and those of the responses.
     pub(super) gc_epoch: GcEpoch,
     pub(super) local_repairs: LocalRepairs,
 }
@@ -126,7 +124,6 @@ impl ReadCoordinator {
         rules: ReadRules,
         deadline: Instant,
     ) -> Self {
-        let gc_epoch = cx.replica.gc_epoch_for_reads(record_key.token);
         Self {
             handle,
             rules,
@@ -138,8 +135,7 @@ impl ReadCoordinator {
             expected: None,
             saw_corruption: false,
             has_ruled_out_hints: false,
-            initial_gc_epoch: gc_epoch,
-            gc_epoch,
+            gc_epoch: cx.replica.gc_epoch(record_key.token),
             local_repairs: LocalRepairs::default(),
             requester,
             record_key,
@@ -148,8 +144,7 @@ impl ReadCoordinator {
 
     /// Forgets all responses, so that the read can start again.
     pub(super) fn begin_next_round(&mut self, cx: &mut Cx<'_>) {
-        self.initial_gc_epoch = cx.replica.gc_epoch_for_reads(self.record_key.token);
-        self.gc_epoch = self.initial_gc_epoch;
+        self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
         // Repairs that are under way carry the old result, so they must not count for the restarted read.
         cx.repairs.remove_waiter(self.handle);
         self.local_repairs.mark_all_outdated();

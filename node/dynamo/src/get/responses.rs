@@ -41,7 +41,6 @@ impl ReadCoordinator {
             self.timers.on_stale_gc_epoch(from, cx.now.mono);
             return None;
         }
-        self.gc_epoch = self.gc_epoch.min(gc_epoch);
         let result = match response {
             ReadResponse::Record(fetched) => self.on_replica_response(cx, from, fetched)?,
             ReadResponse::Hints(hints) => self.on_fallback_response(cx, from, &hints),

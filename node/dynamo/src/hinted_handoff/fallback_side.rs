@@ -2,7 +2,7 @@
 
 use quorate_model::{
     gc_epoch::GcEpoch,
-    storage::{RecordKey, format},
+    storage::{RecordKey, format, gc_epochs::slot_of_token},
     versions::VersionSet,
 };
 use quorate_ring::MemberId;
@@ -74,7 +74,7 @@ impl HintedHandoff {
             complete: index.has_indexed_all_hints() && !is_overloaded,
             hints: Vec::new(),
             gc_epoch: if owners.is_empty() {
-                cx.replica.gc_epoch_for_reads(record_key.token)
+                cx.replica.gc_epochs.epoch_without_records(slot_of_token(record_key.token))
             } else {
                 cx.replica.gc_epoch(record_key.token)
             },

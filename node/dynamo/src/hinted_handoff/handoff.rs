@@ -374,6 +374,10 @@ impl HandoffOp {
             JobResult::Stored { .. } => return,
             // The hint is corrupt, or was deleted while the node was indexing its hints.
             JobResult::Read(_) => LocalCopyAction::Delete(HandoffOutcome::Unreadable),
+            // A full disk that cannot delete these hints must not slow down the delivery of the others.
+            JobResult::Rejected(Rejection::Limit(Limit::DiskFull)) if self.hint_for.is_some() => {
+                LocalCopyAction::Keep(HandoffOutcome::Interrupted)
+            }
             JobResult::Rejected(Rejection::Limit(limit)) => {
                 LocalCopyAction::Keep(HandoffOutcome::Overloaded(cx.cluster.me, limit))
             }

@@ -250,6 +250,23 @@ impl ForwardOp {
         StepOutcome::Finished
     }
 
+    /// Ends the calling operation, which may have applied `write`, and forwards that as a retry.
+    pub(super) fn retry_abandoned_write(
+        cx: &mut Cx<'_>,
+        origin: Origin,
+        write: ClientWrite,
+        coordinators: CoordinatorCandidates,
+        deadline: Instant,
+    ) -> StepOutcome {
+        let handle = cx.out.new_op_handle();
+        let mut op = Self::new(cx, handle, origin, write, coordinators, deadline);
+        let abandoned = op.record_attempt(cx, cx.cluster.me);
+        op.abandoned_attempts.push(abandoned);
+        op.try_next_coordinator(cx);
+        cx.spawn(handle, op);
+        StepOutcome::Finished
+    }
+
     /// If this node is the best coordinator, records an attempt here, and returns the origin to which the
     /// attempt's result must be sent, and its deadline. The caller then executes the write itself.
     pub fn try_coordinate_locally(&mut self, cx: &Cx<'_>) -> Option<(Origin, Instant)> {
@@ -310,7 +327,7 @@ impl ForwardOp {
             gc_epoch: cx
                 .replica
                 .gc_epochs
-                .epoch_for_forwarded_writes(slot_of_token(self.coordinators.record_key.token)),
+                .epoch_without_records(slot_of_token(self.coordinators.record_key.token)),
             trace: cx.out.activity.current_span().map(Box::new),
         }));
         cx.out.send(node, TrafficClass::Data, message);

@@ -55,6 +55,8 @@ pub(super) struct ReplicationPhase {
     rejected_hints: LiteMap<MemberId, Limit>,
     /// Until when a write that has met its quorum waits for a copy in another zone.
     zone_deadline: Option<Instant>,
+    /// True if this node's own disk was too full for the record.
+    was_disk_full: bool,
 }
 
 /// A copy that was sent to a replica or fallback, and is not acknowledged yet.
@@ -88,6 +90,7 @@ impl ReplicationPhase {
             fallbacks: LiteMap::new(),
             rejected_hints: LiteMap::new(),
             zone_deadline: None,
+            was_disk_full: false,
         }
     }
 
@@ -163,10 +166,15 @@ impl ReplicationPhase {
     /// record is sent to it again, and a fallback may replace it.
     pub(super) fn on_local_rejection(&mut self, cx: &mut Cx<'_>, limit: Limit) {
         let me = cx.cluster.me;
+        self.was_disk_full |= limit == Limit::DiskFull;
         if limit == Limit::DiskFull && self.may_count(me) {
             self.start_ack_timers(cx, me);
             self.on_replicate_response(cx, me, &WriteAck::Overloaded(limit));
         }
+    }
+
+    pub(super) const fn has_full_disk_rejected_record(&self) -> bool {
+        self.was_disk_full
     }
 
     /// Handles the loss of the coordinator's own copy: sends the record to this node as to any other. A copy

@@ -26,29 +26,32 @@ pub const fn slot_of_token(token: u64) -> u8 {
     token.to_be_bytes()[0]
 }
 
-/// The GC epochs of all slots. A new one is in force only once it is durable.
+/// The GC epochs of all slots. A new one is in force once it is durable, or, if a peer has reported it, once
+/// a full disk has rejected it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GcEpochs {
-    /// The GC epoch in force for each slot. All are on disk.
-    durable: Vec<GcEpoch>,
-    /// The next GC epoch for each slot. Each replaces its entry in `durable` once it is on disk.
+    /// The GC epoch in force for each slot.
+    in_force: Vec<GcEpoch>,
+    /// The GC epochs to store, which include the raises that are not on disk yet.
     pending: Vec<GcEpoch>,
+    /// The GC epochs that this node has adopted from its peers, until they are on disk.
+    unstored: LiteMap<u8, GcEpoch>,
     /// The ring epoch at which this node left the ring, as long as it may still hold records from
     /// before. Zero if it holds no such records.
     left_ring_at: u64,
     /// The slots in which tombstones were purged since this node left the ring. Other nodes reject this
     /// node's old records in these slots.
     rejected_slots: BTreeSet<u8>,
-    /// The highest GC epoch that another node has reported for each slot. It is durable on that node, so no
-    /// later GC round can use it again.
+    /// The highest GC epoch that another node has reported for each slot, even if this node may not adopt it.
     reported: LiteMap<u8, GcEpoch>,
 }
 
 impl Default for GcEpochs {
     fn default() -> Self {
         Self {
-            durable: vec![GcEpoch::ZERO; TOKEN_SLOT_COUNT],
+            in_force: vec![GcEpoch::ZERO; TOKEN_SLOT_COUNT],
             pending: vec![GcEpoch::ZERO; TOKEN_SLOT_COUNT],
+            unstored: LiteMap::new(),
             left_ring_at: 0,
             rejected_slots: BTreeSet::new(),
             reported: LiteMap::new(),
@@ -57,9 +60,9 @@ impl Default for GcEpochs {
 }
 
 impl GcEpochs {
-    /// Returns the slot's durable GC epoch. A raise that is still being written does not count.
+    /// Returns the slot's GC epoch in force. A raise that is still being written does not count.
     pub fn epoch_of_slot(&self, slot: u8) -> GcEpoch {
-        self.durable[usize::from(slot)]
+        self.in_force[usize::from(slot)]
     }
 
     /// True if this node is recorded as having left the ring.
@@ -98,24 +101,35 @@ impl GcEpochs {
         *reported = gc_epoch.max(*reported);
     }
 
-    /// Returns the GC epoch to send with a forwarded client request for `slot`. A request carries none of
-    /// this node's records, so it may use a reported value that this node cannot adopt, because it has left
-    /// the ring or its disk is full.
-    pub fn epoch_for_forwarded_writes(&self, slot: u8) -> GcEpoch {
+    /// Returns the GC epoch for a message that carries none of this node's records, such as a forwarded
+    /// request. It may be a reported one that this node cannot adopt, because it has left the ring or lacks a
+    /// configuration.
+    pub fn epoch_without_records(&self, slot: u8) -> GcEpoch {
         let reported = self.reported.get(&slot).copied().unwrap_or_default();
         self.epoch_of_slot(slot).max(reported)
     }
 
-    /// Returns the GC epoch of a record that is read now, in `slot`. It may be a reported value that this
-    /// node cannot store, because its disk is full.
-    ///
-    /// That is safe for an owner's record. A GC round chooses its GC epoch only after all owners have voted,
-    /// so the record already includes every tombstone that is purged under the reported value or a lower one.
-    /// It is not safe for a hint, which may be older than the tombstone. Nor does it replace a fence: the
-    /// node still merges records by its durable GC epoch.
-    pub fn epoch_for_reads(&self, slot: u8) -> GcEpoch {
-        let newest = self.epoch_for_forwarded_writes(slot);
-        if self.may_adopt_peer_epoch(newest) { newest } else { self.epoch_of_slot(slot) }
+    /// Records that this node adopts a peer's GC epoch, which the caller then stores.
+    pub fn begin_adoption(&mut self, slot: u8, gc_epoch: GcEpoch) {
+        let unstored = self.unstored.entry(slot).or_default();
+        *unstored = gc_epoch.max(*unstored);
+    }
+
+    /// Puts the adopted GC epoch of `slot` into force, although the disk is too full to store it. Returns
+    /// true if the GC epoch has risen.
+    pub fn adopt_without_storing(&mut self, slot: u8) -> bool {
+        self.unstored.get(&slot).copied().is_some_and(|adopted| self.raise(slot, adopted))
+    }
+
+    /// Returns the adopted GC epochs that are not on disk yet, each with its slot.
+    pub fn unstored(&self) -> impl Iterator<Item = (u8, GcEpoch)> {
+        self.unstored.iter().map(|(slot, gc_epoch)| (*slot, *gc_epoch))
+    }
+
+    /// True if a hint in `slot` may be deleted. While the GC epoch under which it was sent is not on disk,
+    /// only the hint would make the next process reject the fence that has raised that GC epoch.
+    pub fn may_delete_hint(&self, slot: u8) -> bool {
+        !self.unstored.contains_key(&slot)
     }
 
     /// True if other nodes reject this node's old records in `slot`, because they have purged tombstones
@@ -161,7 +175,12 @@ impl GcEpochs {
     /// Puts the new GC epoch of `slot` into force; it must already be on disk. Returns true if the GC epoch
     /// has risen.
     pub fn commit_epoch_raise(&mut self, slot: u8, gc_epoch: GcEpoch) -> bool {
-        let value = &mut self.durable[usize::from(slot)];
+        self.unstored.retain(|other, unstored| *other != slot || gc_epoch < *unstored);
+        self.raise(slot, gc_epoch)
+    }
+
+    fn raise(&mut self, slot: u8, gc_epoch: GcEpoch) -> bool {
+        let value = &mut self.in_force[usize::from(slot)];
         let higher = *value < gc_epoch;
         *value = gc_epoch.max(*value);
         higher
@@ -196,14 +215,8 @@ impl GcEpochs {
         let numbers = body.as_chunks::<8>().0.iter();
         let mut numbers = numbers.map(|bytes| u64::from_le_bytes(*bytes));
         let left_ring_at = numbers.next().ok_or(RingDecodeError::Corrupt)?;
-        let durable: Vec<GcEpoch> = numbers.map(GcEpoch::new).collect();
-        Ok(Self {
-            pending: durable.clone(),
-            durable,
-            left_ring_at,
-            rejected_slots: BTreeSet::new(),
-            reported: LiteMap::new(),
-        })
+        let in_force: Vec<GcEpoch> = numbers.map(GcEpoch::new).collect();
+        Ok(Self { pending: in_force.clone(), in_force, left_ring_at, ..Self::default() })
     }
 }
 
@@ -273,12 +286,10 @@ mod tests {
         assert!(!gc_epochs.may_adopt_peer_epoch(suspended(since)));
         gc_epochs.record_peer_epoch(7, since);
         assert_eq!(
-            (gc_epochs.epoch_of_slot(7), gc_epochs.epoch_for_forwarded_writes(7)),
+            (gc_epochs.epoch_of_slot(7), gc_epochs.epoch_without_records(7)),
             (GcEpoch::ZERO, since)
         );
-        assert_eq!(gc_epochs.epoch_for_reads(7), GcEpoch::ZERO, "its records may be deleted ones");
         gc_epochs.clear_left_ring();
-        assert_eq!(gc_epochs.epoch_for_reads(7), since);
         assert!(gc_epochs.may_adopt_peer_epoch(since));
     }
 

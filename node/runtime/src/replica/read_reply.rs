@@ -20,7 +20,7 @@ impl Replica {
             state: ReplicaKeyState::NotModified,
             suspect: !self.copies.may_serve_reads(false),
             digest: false,
-            gc_epoch: self.gc_epoch_for_reads(key.token),
+            gc_epoch: self.gc_epoch(key.token),
             accepted: false,
         })?;
         Some(Message::Fetched { id, reply })
@@ -66,7 +66,7 @@ impl Replica {
                 state,
                 suspect,
                 digest,
-                gc_epoch: self.gc_epoch_for_reads(key.token),
+                gc_epoch: self.gc_epoch(key.token),
                 accepted,
             },
         }

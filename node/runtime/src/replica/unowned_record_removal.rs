@@ -9,6 +9,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use quorate_model::storage::{
     RecordKey, Table, Write, format,
+    gc_epochs::slot_of_token,
     stale_record_quarantine::{self, QuarantineKey},
 };
 use quorate_ring::MemberId;
@@ -81,6 +82,10 @@ impl Replica {
         caller: JobRequester,
         record: &Bytes,
     ) {
+        if location.is_hint() && !self.gc_epochs.may_delete_hint(slot_of_token(location.key.token))
+        {
+            return self.reject_job(caller, location.clone(), Rejection::PreconditionFailed);
+        }
         if let Some(hint) = entry.durable.version_set().filter(|_| location.is_hint()) {
             self.counters.fallback_subtotals.cache_delivered_hint(
                 &location.key,

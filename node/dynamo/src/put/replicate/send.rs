@@ -21,7 +21,7 @@ use quorate_runtime::{
     context::Cx,
     effect::request_tracking::timeline::CallKind,
     message::{Message, Overwrite, RelayedReplicate, RpcId, TrafficClass, hint::HintMessage},
-    replica::{Location, OpHandle},
+    replica::OpHandle,
 };
 
 use super::acks::Acks;
@@ -37,32 +37,22 @@ pub(crate) struct RecordSender {
     overwrite: Option<Overwrite>,
     /// The GC epoch when `record` was read.
     gc_epoch: GcEpoch,
-    /// True if the coordinator keeps its own copy as a hint.
-    is_hint: bool,
 }
 
 impl RecordSender {
     pub(crate) fn new(
         cx: &Cx<'_>,
         rpc: RpcId,
-        location: Location,
+        key: RecordKey,
         record: Bytes,
         overwrite: Option<Overwrite>,
     ) -> Self {
-        let (is_hint, key) = (location.is_hint(), location.key);
-        Self {
-            rpc,
-            gc_epoch: gc_epoch_of_local_copy(cx, &key, is_hint),
-            is_hint,
-            key,
-            record,
-            overwrite,
-        }
+        Self { rpc, gc_epoch: cx.replica.gc_epoch(key.token), key, record, overwrite }
     }
 
     pub(super) fn set_outgoing_record(&mut self, cx: &Cx<'_>, record: &Bytes) {
         (self.record, self.overwrite) = (record.clone(), None);
-        self.gc_epoch = gc_epoch_of_local_copy(cx, &self.key, self.is_hint);
+        self.gc_epoch = cx.replica.gc_epoch(self.key.token);
     }
 
     /// Returns the key's replicas in all sites, including the sites that `quorum` does not need.
@@ -165,12 +155,6 @@ impl RecordSender {
             copies.iter().filter(shares_zone).count()
         })
     }
-}
-
-/// Returns the GC epoch under which to send this node's current copy of a key. For its own record, it may use
-/// one that it could not store, so that it can coordinate deletes while its disk is full.
-fn gc_epoch_of_local_copy(cx: &Cx<'_>, key: &RecordKey, is_hint: bool) -> GcEpoch {
-    if is_hint { cx.replica.gc_epoch(key.token) } else { cx.replica.gc_epoch_for_reads(key.token) }
 }
 
 /// Whether `acks` come from fewer than `w` zones, and an `awaited` node would add one in a site with a hint.
