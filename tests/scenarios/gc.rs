@@ -26,7 +26,7 @@ pub(super) fn eager_gc_cluster(seed: u64) -> TestCluster {
     TestCluster::with_options(eager_gc_options(seed))
 }
 
-fn eager_gc_options(seed: u64) -> Options {
+pub(super) fn eager_gc_options(seed: u64) -> Options {
     let mut options = Options::fault_free(seed);
     options.limits.tombstone_age = Duration::ZERO;
     options.anti_entropy.audit_pause = Duration::from_millis(200);
@@ -40,7 +40,7 @@ pub(super) fn copy_count(cluster: &TestCluster) -> usize {
 }
 
 /// Puts a value and deletes it, on all owners.
-fn put_and_delete(cluster: &mut TestCluster) {
+pub(super) fn put_and_delete(cluster: &mut TestCluster) {
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
     cluster.put(a, KEY, None);

@@ -65,6 +65,7 @@ mod disk_faults;
 mod documents;
 mod feeds;
 mod fencing_tokens;
+mod full_disks;
 mod gc;
 mod hanging_disk_reads;
 mod hints;

@@ -24,6 +24,8 @@ mod replicate;
 mod response;
 pub mod start;
 
+use std::ops::RangeInclusive;
+
 use bytes::Bytes;
 use quorate_model::storage::RecordKey;
 use quorate_ring::MemberId;
@@ -399,6 +401,19 @@ pub fn replace_lost_local_copies(
             replication.on_local_copy_lost(cx, handle);
             let next = write.next_wakeup();
             operations.reschedule_or_remove(handle, next);
+        }
+    }
+}
+
+/// Handles a replica's request to this node, `me`, for the records with these tokens, which it has lost. The
+/// response lacks the writes that this node has not stored yet, so their acknowledgements must be confirmed.
+pub fn on_peer_recovers(operations: &mut Operations, me: MemberId, tokens: &RangeInclusive<u64>) {
+    for handle in operations.handles_of_type::<WriteOp>() {
+        if let Some(write) = operations.get::<WriteOp>(handle)
+            && let WritePhase::Replicating(replication, _) = &mut write.phase
+            && tokens.contains(&write.coordinator.write.record_key.token)
+        {
+            replication.confirm_unless_stored_on(me);
         }
     }
 }

@@ -303,7 +303,23 @@ impl World {
                 && op.dots.iter().any(|dot| vector.covers(*dot))
         });
         exempt_if(had_hint, durability::GUARANTEE, "a hint with the write was corrupted")
-            || self.exempts_copy(durability::GUARANTEE, node, op.key, op.started)
+            || !self.must_have_recovered(node, index)
+                && self.exempts_copy(durability::GUARANTEE, node, op.key, op.started)
+    }
+
+    /// Returns whether a replica has repaired the only loss of a key, and so must have a write again that is
+    /// acknowledged with its copy and another one.
+    fn must_have_recovered(&self, node: usize, index: OpIndex) -> bool {
+        let op = self.history.op(index);
+        let mut others = (0..self.processes.len()).filter(|other| *other != node);
+        op.w > 1
+            && !op.sloppy
+            && self.options.ring_interval.is_none()
+            && self.rings.min_size_since(op.started) > 1
+            && self.is_intact(node, &self.layout.record_keys[index_of(op.key)])
+            && !self.corruptions[node].affects_directory(op.started)
+            && !self.read_oracle.lost_since(op.key, 0)
+            && !others.any(|other| self.is_corrupt(other, op.key, op.started))
     }
 
     /// Returns when the latest write that `vector` covers was first sent. No node had this state earlier.

@@ -2,7 +2,7 @@
 //!
 //! A new kind of message needs one arm in `route`. A reply goes to the operation that its id names.
 
-use quorate_dynamo::{hinted_handoff::handoff, replica_side};
+use quorate_dynamo::{hinted_handoff::handoff, put, replica_side};
 use quorate_ring::MemberId;
 use quorate_runtime::{
     context::{Cx, SharedState},
@@ -10,10 +10,12 @@ use quorate_runtime::{
     message::{
         Message, RpcId, TrafficClass, WriteAck,
         anti_entropy::TreeMessage,
+        fetch_record::Fetch,
         gc::GcMessage,
         maintenance::{
             AskCompaction, AskScrub, AskSlowLog, DiscardQuarantined, Drain, MaintenanceMessage,
         },
+        range_read::RangeReadPurpose,
         ring_change::RingMessage,
     },
     replica::OpHandle,
@@ -85,7 +87,16 @@ impl Components {
             Message::BaseMissing { id, key } => {
                 replica_side::on_missing_delta_base(cx, from, id, &key);
             }
-            Message::Fetch { id, request, .. } => replica_side::on_fetch(cx, from, id, &request),
+            Message::Fetch { id, request, .. } => {
+                if request.digest_threshold == Fetch::FOR_RECOVERY {
+                    put::on_peer_recovers(
+                        operations,
+                        cx.cluster.me,
+                        &(request.key.token..=request.key.token),
+                    );
+                }
+                replica_side::on_fetch(cx, from, id, &request);
+            }
             Message::FindAbsent { id, request, .. } => {
                 absence_check::serve_peer_request(cx, operations, from, id, request);
             }
@@ -94,6 +105,9 @@ impl Components {
                 operations.deliver_reply(cx, from, id, message);
             }
             Message::ReadRange { id, epoch, request } => {
+                if matches!(request.kind, RangeReadPurpose::Transfer { .. }) {
+                    put::on_peer_recovers(operations, cx.cluster.me, &request.keys.token_range());
+                }
                 let sources = DerivedTableStates { indexes: &self.indexes, logs: &self.feed_logs };
                 let caller = PageRequester { from, id, epoch };
                 self.range_server.serve(cx, sources, &mut self.watchers, caller, *request);

@@ -89,6 +89,9 @@ impl ReadCoordinator {
             cx.submit_replica_job(self.handle, &self.record_key, Job::Read);
             self.calls.mark_pending(cx, node, call);
         } else {
+            if cx.replica.corruption_id(&self.record_key).is_some() {
+                call.fetch.digest_threshold = Fetch::FOR_RECOVERY;
+            }
             call.fetch.cached_hash = self.hash_to_confirm(cx);
             cx.latencies.record_request_sent(node, sent);
             self.calls.call(cx, node, call);

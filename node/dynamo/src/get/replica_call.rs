@@ -29,7 +29,7 @@ pub(super) struct ReadCall {
 impl ReadCall {
     /// True if the response must include large values.
     pub(super) const fn wants_full_record(&self) -> bool {
-        self.fetch.digest_threshold.is_none()
+        matches!(self.fetch.digest_threshold, None | Fetch::FOR_RECOVERY)
     }
 }
 

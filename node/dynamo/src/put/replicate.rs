@@ -57,6 +57,19 @@ pub(super) struct ReplicationPhase {
     zone_deadline: Option<Instant>,
     /// True if this node's own disk was too full for the record.
     was_disk_full: bool,
+    confirmation: Confirmation,
+}
+
+/// Whether the replicas must acknowledge the record a second time.
+///
+/// A replica that loses its copy recovers what the others have at that moment. If the coordinator cannot
+/// supply the write, the replica may end up without it, although it has acknowledged it. So once the quorum
+/// is met, the record is sent again. A replica that loses it after that recovers it from the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Confirmation {
+    Unneeded,
+    Due,
+    Requested,
 }
 
 /// A copy that was sent to a replica or fallback, and is not acknowledged yet.
@@ -91,6 +104,7 @@ impl ReplicationPhase {
             rejected_hints: LiteMap::new(),
             zone_deadline: None,
             was_disk_full: false,
+            confirmation: Confirmation::Unneeded,
         }
     }
 
@@ -167,6 +181,7 @@ impl ReplicationPhase {
     pub(super) fn on_local_rejection(&mut self, cx: &mut Cx<'_>, limit: Limit) {
         let me = cx.cluster.me;
         self.was_disk_full |= limit == Limit::DiskFull;
+        self.confirm_unless_stored_on(me);
         if limit == Limit::DiskFull && self.may_count(me) {
             self.start_ack_timers(cx, me);
             self.on_replicate_response(cx, me, &WriteAck::Overloaded(limit));
@@ -205,12 +220,41 @@ impl ReplicationPhase {
     }
 
     /// Returns whether the write can be acknowledged. Starts or ends the wait for another zone.
-    pub(super) fn check_ready_to_acknowledge(&mut self, cx: &Cx<'_>) -> bool {
+    pub(super) fn check_ready_to_acknowledge(&mut self, cx: &mut Cx<'_>) -> bool {
+        if self.confirmation == Confirmation::Due && self.acks.satisfy_quorum(&self.quorum) {
+            self.request_confirmation(cx);
+        }
         if !self.acks.satisfy_quorum(&self.quorum) {
             self.zone_deadline = None;
             return false;
         }
         !self.awaits_ack_from_another_zone(cx)
+    }
+
+    /// Requires a [`Confirmation`], unless the coordinator, `me`, has stored the record or one copy suffices.
+    pub(super) fn confirm_unless_stored_on(&mut self, me: MemberId) {
+        if self.quorum.votes_needed() > 1 && !self.acks.has_replica_ack(me) {
+            self.confirmation = self.confirmation.max(Confirmation::Due);
+        }
+    }
+
+    fn request_confirmation(&mut self, cx: &mut Cx<'_>) {
+        self.confirmation = Confirmation::Requested;
+        let mut replicas: Vec<MemberId> = self.acks.acknowledging_nodes().collect();
+        replicas.retain(|node| *node != cx.cluster.me && self.acks.has_replica_ack(*node));
+        for node in replicas {
+            self.forget_ack(node);
+            self.start_ack_timers(cx, node);
+        }
+        self.resend_with_new_id(cx);
+    }
+
+    /// Sends the pending copies again with a new message id, for which no earlier acknowledgement counts.
+    fn resend_with_new_id(&mut self, cx: &mut Cx<'_>) {
+        self.sender.rpc = self.sender.rpc.next_round_id();
+        for node in self.pending.keys() {
+            self.send_record(cx, *node);
+        }
     }
 
     /// Starts to wait for one node's copy, with timers for resending and for a fallback.

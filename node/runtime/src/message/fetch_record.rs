@@ -20,6 +20,12 @@ pub struct Fetch {
     pub cached_hash: Option<RecordHash>,
 }
 
+impl Fetch {
+    /// The `digest_threshold` of a node whose own record is corrupt. It asks for a full read, and tells the
+    /// receiver that the sender may have lost writes that it has acknowledged.
+    pub const FOR_RECOVERY: Option<u32> = Some(u32::MAX);
+}
+
 /// A replica's reply to a [`Fetch`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FetchReply {

@@ -134,12 +134,8 @@ impl ReplicationPhase {
         let Some((holder, owner)) = lacking.map(|(node, _)| *node).find_map(with_holder) else {
             return;
         };
-        // Change the message id, so that a duplicate acknowledgement of the fallback's first hint
-        // does not count for the second. The pending copies are resent with the new id.
-        self.sender.rpc = self.sender.rpc.next_round_id();
-        for node in self.pending.keys() {
-            self.send_record(cx, *node);
-        }
+        // A duplicate acknowledgement of the fallback's first hint must not count for the second.
+        self.resend_with_new_id(cx);
         self.forget_ack(holder);
         self.send_to_fallback(cx, holder, owner);
     }
