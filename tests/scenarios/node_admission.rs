@@ -104,7 +104,7 @@ fn new_node_is_ignored_unless_its_join_is_staged() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn removed_node_is_ignored_until_staged_and_then_hands_off_records() {
+fn removed_node_is_ignored_until_staged_and_quarantines_its_records() {
     const KEYS: usize = 40;
     let mut cluster = TestCluster::new(591);
     cluster.fill_bucket(0, "b0", 1, KEYS as u128);
@@ -146,14 +146,17 @@ fn removed_node_is_ignored_until_staged_and_then_hands_off_records() {
     response.config = agreed.with_data_dir_ids(&[], "forged".to_owned()).to_bytes().into();
     deliver_join_response(&mut cluster, 1, "n5", &response);
     assert_eq!(cluster.config(), agreed);
-    assert!(records_on_others(&cluster) < KEYS);
+    let survived = records_on_others(&cluster);
+    assert!(survived < KEYS);
 
     let digest = cluster.stage(0, &[(NodeChange::Join, 4)]);
     cluster.wait(30_000);
-    assert_eq!(records_on_others(&cluster), KEYS);
+    assert_eq!(records_on_others(&cluster), survived);
     cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
     cluster.wait_until_settled();
     assert!(cluster.config().removed.is_empty());
+    let returned = cluster.world.processes[4].machine.as_ref().expect("it runs");
+    assert_eq!(returned.state_view().quarantine_totals().0, (KEYS - survived) as u64);
 }
 
 #[test]

@@ -8,7 +8,13 @@ use quorate_model::{
         RETAINED_OP_IDS_MAX, RETRIED_OPS_MAX, VersionSet, WRITER_RETENTION_MS, WRITERS_MAX,
     },
 };
-use quorate_sim::{test_cluster::TestCluster, world::clock::unix_ms};
+use quorate_sim::{
+    test_cluster::{
+        TestCluster,
+        admin::{NodeChange, commit},
+    },
+    world::clock::unix_ms,
+};
 use quorate_wire::{
     BucketChange, BucketOptions, Condition, ErrorBody, ErrorCode, GetReply, GetRequest, Limit,
     Mode, OpIdAllocator, Request, Response, UpdateKind, WriteReply, WriteRequest,
@@ -744,5 +750,33 @@ fn failed_condition_is_marked_definite_only_for_resent_strong_write() {
             WriteRequest { condition: Condition::IfAbsent, context: None, ..key.write(id, 1) };
         assert!(!key.send(0, &create).unwrap_err().definite);
         assert_eq!(key.resend(&create).unwrap_err().definite, mode == Mode::Strong);
+    }
+}
+
+/// The watermark no longer waits for the removed node, so the key forgets the id of its stranded retry. The
+/// join is staged first, so that the members admit the node before it knows of its removal.
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn retry_stranded_on_removed_node_does_not_return_with_it() {
+    // With three replicas, two of the nodes keep the retry as a hint.
+    let counters = (1..5).map(|removed| (Mode::Counter, 3, removed, "1301"));
+    for (mode, n, removed, expected) in counters.chain([(Mode::Siblings, 5, 4, "1")]) {
+        let mut key = RetryFixture::with_replicas(mode, 0, n);
+        key.strand_retry(removed);
+        key.cluster.wait(10_000);
+        let digest = key.cluster.stage(0, &[(NodeChange::Remove, removed)]);
+        key.cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
+        key.cluster.wait(UNTIL_IDS_AGE_MS);
+        key.outlast_retry_window();
+
+        let digest = key.cluster.stage(0, &[(NodeChange::Join, removed)]);
+        key.cluster.world.network.heal();
+        key.cluster.wait(20_000);
+        key.cluster.ring_request(0, commit(&digest)).expect("the node is empty");
+        key.cluster.wait(1_000);
+        key.cluster.wait_until_settled();
+        key.cluster.wait(10_000);
+        assert_eq!(key.values(), [expected], "{mode} on node {removed}");
+        assert_eq!(key.node(removed).quarantine_totals().0, 1, "{mode} on node {removed}");
     }
 }

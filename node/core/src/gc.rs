@@ -57,8 +57,8 @@
 //!   their GC epochs all the same, and the member adopts theirs without storing it. After a restart it could
 //!   confirm that fence after all. What it has read from owners is harmless then, because they had voted.
 //!   Its hints are not, so it keeps them, and thereby rejects the fence, until the GC epoch is on its disk.
-//! - *A member was away.* Nothing is purged while a member is absent. A node that left the ring,
-//!   or was removed from it, keeps its old GC epochs. GC epochs begin with the ring's epoch, so
+//! - *A member was away.* Nothing is purged while a member is absent. One that was removed as dead
+//!   quarantines all its records. A node that left keeps its old GC epochs. These begin with the ring's, so
 //!   any fence that it missed is above all GC epochs it ever had. Its old records are therefore
 //!   rejected in every slot in which something was purged, and it quarantines them. It must
 //!   deliver or quarantine everything it holds before it can take part again. Until then it is

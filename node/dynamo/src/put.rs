@@ -314,6 +314,10 @@ impl WriteOp {
         {
             return cx.finish_with_error(self.coordinator.origin, error);
         }
+        // The record of a removed node includes old versions, which must not reach the members.
+        if cx.cluster.is_stranger(cx.cluster.me) {
+            return self.fail_at_deadline(cx);
+        }
         self.coordinator.on_config_changed(cx);
         if let WritePhase::Replicating(replication, _) = &mut self.phase {
             replication.retarget_after_ring_change(cx, self.coordinator.quorum.clone());

@@ -142,9 +142,11 @@ impl World {
             }
             NodeEvent::DirectoryFenced { .. } => self.check_fenced(node),
             // A rejoining node must have no records to quarantine, because it handed them all off when it
-            // left the ring. The exception is a node that was restored from a backup.
+            // left the ring. The exceptions are nodes that were restored from a backup, or removed as dead.
             NodeEvent::Quarantined { records: 1.., why }
-                if *why == QuarantineReason::OutOfRing && !self.stale_dirs.contains(&node) =>
+                if *why == QuarantineReason::OutOfRing
+                    && !self.stale_dirs.contains(&node)
+                    && !self.rings.newest().removed.contains(&self.processes[node].id) =>
             {
                 self.fail_on_event("handover (P1, W7)", event)
             }

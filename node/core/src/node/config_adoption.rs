@@ -60,7 +60,7 @@ impl Components {
         let operations = &mut self.operations;
         // The configuration may list another data directory for this node. Decide whether the node
         // must be rebuilt before any operation counts its copies towards a quorum.
-        self.recovery.on_config_adopted(&mut shared.cx());
+        self.recovery.on_config_adopted(&mut shared.cx(), &before);
         self.rebalance.plan_transfers_for_new_config(&shared.cx(), operations);
         if !before.is_suspended_for_rebuild(shared.cluster.me) {
             // Only transfers after this node's suspension count: earlier writes may rely on its lost copies.
@@ -88,7 +88,7 @@ impl Components {
         }
         // A node that rejoins the ring quarantines its old records. Start that before handling the postponed
         // messages, or the node would acknowledge their records and then quarantine them too.
-        self.recovery.quarantine_on_rejoin(&mut shared.cx());
+        self.recovery.quarantine_previous_membership(&mut shared.cx());
         for (from, message) in self.fencing.take_postponed_messages() {
             self.receive(shared, from, message);
         }

@@ -41,7 +41,7 @@ impl Components {
     /// quarantined. Rejects or postpones it if it was sent under another cluster configuration.
     pub(super) fn receive(&mut self, shared: &mut SharedState, from: MemberId, message: Message) {
         // The sender of a relayed or postponed message may have lost its admission in the meantime.
-        if shared.cluster.is_unadmitted(from) && from != shared.cluster.me {
+        if shared.cluster.ignores_message(from, &message) {
             return;
         }
         if let Message::Relay(mut relay) = message {

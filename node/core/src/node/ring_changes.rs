@@ -37,7 +37,7 @@ impl Components {
             self.resume_ring_command(cx, &request);
         }
         finalize_upgrade::propose_if_version_is_too_old(cx, &mut self.agreement);
-        self.recovery.quarantine_on_rejoin(cx);
+        self.recovery.quarantine_previous_membership(cx);
         if !cx.copies().may_store() {
             return;
         }

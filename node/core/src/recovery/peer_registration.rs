@@ -35,7 +35,7 @@ use quorate_model::storage::{
         },
     },
 };
-use quorate_ring::{MemberId, NodeUuid, Shard};
+use quorate_ring::{ClusterConfig, MemberId, NodeUuid, Phase, Shard};
 use quorate_runtime::{
     cluster::is_ring_member,
     context::Cx,
@@ -516,8 +516,12 @@ impl Recovery {
         self.settle_copies(cx);
     }
 
-    /// Checks the registration again, because a new cluster configuration may have other members.
-    pub(crate) fn on_config_adopted(&mut self, cx: &mut Cx<'_>) {
+    /// Checks the registration again, because a new cluster configuration may have other members. Once a ring
+    /// change has brought records, their quarantined copies may be redundant.
+    pub(crate) fn on_config_adopted(&mut self, cx: &mut Cx<'_>, before: &ClusterConfig) {
+        if before.phase == Phase::Moving && cx.cluster.config.phase != Phase::Moving {
+            self.schedule_redundant_record_purge();
+        }
         self.update_registration_state(cx);
         self.announce_soon(cx);
     }

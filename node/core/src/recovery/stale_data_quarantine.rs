@@ -2,7 +2,7 @@
 //!
 //! A directory that was restored, rolled back, copied or truncated may hold records whose
 //! tombstones were garbage-collected meanwhile. So may a node that rejoins the ring with its old
-//! records. Merging such records would bring deleted data back.
+//! records, or that was removed as dead. Merging such records would bring deleted data back.
 //!
 //! Records are moved in batches. Each batch is on disk before the next one is read, and a restarted
 //! process continues. Meanwhile this node reads and merges no records. Afterwards it is empty, and
@@ -81,8 +81,9 @@ impl Recovery {
         }
     }
 
-    /// Starts a quarantine if this node rejoins the ring with records from its previous membership.
-    pub(crate) fn quarantine_on_rejoin(&mut self, cx: &mut Cx<'_>) {
+    /// Starts a quarantine if this node has records from a previous membership, and either rejoins the ring
+    /// or was given up by the members. A removal counts once it is complete, and can no longer be aborted.
+    pub(crate) fn quarantine_previous_membership(&mut self, cx: &mut Cx<'_>) {
         let old = cx.cluster.config.old_ring.as_ref();
         let is_joining = cx.cluster.config.phase == Phase::Moving
             && cx.cluster.config.ring.member(cx.cluster.me).is_some()
@@ -93,7 +94,10 @@ impl Recovery {
         let gc_epochs = &cx.replica.gc_epochs;
         let had_left =
             gc_epochs.has_left_ring() && gc_epochs.left_ring_at_epoch() <= cx.cluster.config.epoch;
-        if is_joining && had_left && cx.copies().may_store() {
+        if had_left
+            && (is_joining || cx.cluster.is_stranger(cx.cluster.me))
+            && cx.copies().may_store()
+        {
             let writes = self.begin_quarantine(cx, QuarantineReason::OutOfRing);
             cx.out.persist_node_state(writes.into_iter().collect(), AfterPersistAction::Quarantine);
             self.settle_copies(cx);

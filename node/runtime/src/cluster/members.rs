@@ -426,7 +426,12 @@ impl Cluster {
         }
         let id = member.id;
         let mut changed = if self.config.member(id).is_some() {
-            version != 0 && self.update_member_address(out, id, &member.address, version)
+            // With that version, this node's record of having left would supersede the one that says that the
+            // members have forgotten it.
+            let is_own_application = id == self.me && record.applicant;
+            version != 0
+                && !is_own_application
+                && self.update_member_address(out, id, &member.address, version)
         } else {
             let pending = PendingMember {
                 member,

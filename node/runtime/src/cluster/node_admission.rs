@@ -4,6 +4,10 @@
 //! unadmitted, as is one that the configuration lists as removed. Both are admitted while their join is
 //! staged.
 //!
+//! Neither tombstone GC nor the retry watermark waits for these nodes. Their records may hold purged values,
+//! or attempts of writes whose ids the keys have forgotten. So such a node quarantines what it has from an
+//! earlier membership, and the members accept no record from it until it has reported that it is empty.
+//!
 //! A node that leaves the ring gracefully is trusted while it may still hold records and hints. After that it
 //! is *retired*, until its join is staged again. It stays connected, so that the status can list it until it
 //! is stopped, but serves no clients, and members hear from it only what it says about itself.
@@ -20,7 +24,9 @@ use quorate_wire::{ErrorBody, Limit};
 use crate::{
     cluster::{Cluster, is_ring_member},
     effect::{node_io::NodeOutput, outbox::Outbox},
-    message::{Message, maintenance::MaintenanceMessage, ring_change::RingMessage},
+    message::{
+        Message, hint::HintMessage, maintenance::MaintenanceMessage, ring_change::RingMessage,
+    },
 };
 
 /// A node that awaits admission counts as down after this long without a join request. It sends one every ten
@@ -31,6 +37,38 @@ impl Cluster {
     /// True if only join requests are accepted from `node`, which may be this node itself.
     pub fn is_unadmitted(&self, node: MemberId) -> bool {
         self.unadmitted.contains(&node)
+    }
+
+    /// True if `node` is unadmitted, or is admitted only because its join is staged.
+    pub fn is_stranger(&self, node: MemberId) -> bool {
+        let is_applicant = self.pending_members.get(&node).is_some_and(|it| it.applicant);
+        self.config.removed.contains(&node) || is_applicant && self.config.member(node).is_none()
+    }
+
+    /// True if a peer's message must be ignored. A node whose join is staged may not know yet that it was
+    /// removed, and still act as a replica.
+    pub fn ignores_message(&self, from: MemberId, message: &Message) -> bool {
+        let carries_records = || {
+            matches!(
+                message,
+                Message::Replicate { .. }
+                    | Message::Handoff { .. }
+                    | Message::Hint {
+                        body: HintMessage::Store { .. } | HintMessage::Fetched(_),
+                        ..
+                    }
+                    | Message::Fetched { .. }
+                    | Message::RangePage { .. }
+                    | Message::Tree { .. }
+                    | Message::Strong { .. }
+            )
+        };
+        let may_have_old_records = || {
+            self.staged_joins.contains(&from)
+                && self.is_stranger(from)
+                && !self.is_empty_nonmember(from)
+        };
+        from != self.me && (self.is_unadmitted(from) || may_have_old_records() && carries_records())
     }
 
     /// True if `peer` is retired.

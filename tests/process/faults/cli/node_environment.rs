@@ -285,7 +285,7 @@ fn forced_commit_lets_last_node_serve_and_others_rejoin() {
 
     dev.node("start", 2);
     dev.retry(&["ring", "stage", "join", "n2"]);
-    wait_until("n2 has handed off its records", || dev.commit_ring().result());
+    wait_until("n2 has quarantined its records", || dev.commit_ring().result());
     dev.ok(&["ring", "wait"]);
     assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["v"]);
 }

@@ -128,7 +128,11 @@ fn partitioned_majority_yields_to_forced_ring_change() {
     }
     change_ring(&dev, "join n2 n3");
     assert_eq!(dev.ok(&words("get kept k")).values(), ["survivor"]);
+    assert!(dev.run_on(1, &words("get shared k --r 3")).values().is_empty());
+    // The value of the unknown bucket stays in quarantine, which makes the command fail.
+    assert_eq!(dev.run_on(1, &words("salvage n2 --restore --all")).exit, 1);
     assert_eq!(dev.ok(&words("get shared k --r 3")).values(), ["late"]);
+    assert!(run_on_n1(&dev, "salvage n2").to_string().contains("secret"));
     other("bucket create new");
     assert!(dev.run_on(2, &words("get new k --r 3")).values().is_empty());
     // The revocation is still in force, so only the second `reinstate` warns that there is nothing to undo.

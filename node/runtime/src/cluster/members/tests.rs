@@ -287,3 +287,19 @@ fn member_list_marks_empty_nodes() {
     assert!(cluster.merge_empty_nonmember(member_id(4), cluster.config.epoch));
     assert!(cluster.member_records(&cluster.config)[0].empty_at_epoch.is_some());
 }
+
+#[test]
+fn forgotten_node_with_old_configuration_learns_that_it_is_a_stranger() {
+    let mut shared = shared_state(3);
+    let SharedState { cluster, out, .. } = &mut shared;
+    let own = MemberRecord { version: 2, applicant: true, ..MemberRecord::from(&member(1)) };
+    let list = records_to_bytes(&[own]);
+    for members in [[2, 3], [3, 4]] {
+        cluster.merge_members(out, &list);
+        assert!(!cluster.is_stranger(cluster.me));
+        let before = cluster.adopt_config(&Arc::new(stable_config(&cluster.config, &members)));
+        cluster.sync_pending_members_with_ring(out, &before);
+    }
+    cluster.merge_members(out, &list);
+    assert!(cluster.is_stranger(cluster.me));
+}
