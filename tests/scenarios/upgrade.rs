@@ -10,7 +10,8 @@ use quorate_sim::{
     },
 };
 use quorate_wire::{
-    ErrorBody, ErrorCode, MaintenanceRequest, Request, Response, upgrade::UpgradeState,
+    AccessChange, AccessRequest, ErrorBody, ErrorCode, Grant, MaintenanceRequest, Request,
+    Response, upgrade::UpgradeState,
 };
 
 /// Returns five nodes that run the new release, at the old cluster version.
@@ -71,6 +72,22 @@ fn finalize_fails_and_names_old_or_unreachable_node() {
         (5, UpgradeState::Finalized)
     );
     finalize(&mut cluster, 2).unwrap();
+}
+
+#[test]
+fn grant_without_pattern_waits_for_finalize() {
+    let mut cluster = unfinalized_cluster(7510);
+    let grant = |cluster: &mut TestCluster| {
+        let change = AccessChange::Grant { user: "shop".to_owned(), grant: Grant::default() };
+        cluster.request(0, AccessRequest::Change(change).with_timeout(5_000), 5_000)
+    };
+    let Some(Response::Error(error)) = grant(&mut cluster) else {
+        panic!("the grant has succeeded")
+    };
+    assert!(error.message.contains("cluster finalize"), "{error}");
+    finalize(&mut cluster, 0).unwrap();
+    let Some(Response::Access(reply)) = grant(&mut cluster) else { panic!("the grant has failed") };
+    assert!(reply.rules.grants.contains_key("shop"));
 }
 
 #[test]

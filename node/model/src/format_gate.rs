@@ -32,6 +32,10 @@ pub const COUNTER_WINDOW_TTL: FormatGate =
 /// Gets and listings with a `coverage`, and the range read of hints that they send.
 pub const SWEEPS: FormatGate = FormatGate::new(ClusterVersion::V5, "reading all copies of a key");
 
+/// A grant without a pattern. Release 0.6.0 deletes its entry, which lets the user reach every bucket.
+pub const EMPTY_GRANTS: FormatGate =
+    FormatGate::new(ClusterVersion::V5, "a grant without a pattern");
+
 /// A change of a message or of a stored format that an older release does not understand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FormatGate {

@@ -16,7 +16,7 @@ use std::{
 
 use futures_util::StreamExt as _;
 use quorate_client::{Client, raw};
-use quorate_ring::ClusterVersion;
+use quorate_model::format_gate::EMPTY_GRANTS;
 use quorate_runtime::cluster::buckets::{DEFAULT_BUCKET, DEFAULT_REPLICAS, check_bucket_name};
 use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, IndexInfo, Mode};
 
@@ -305,7 +305,9 @@ impl Restore {
         };
         // Until an upgrade is finalized, a user cannot be confined to nothing, and may have lost a grant.
         let confines = is_recreated
-            || is_original && ClusterVersion::V5 <= client.admin().status().await?.cluster_version;
+            || is_original
+                && EMPTY_GRANTS
+                    .is_enabled_at_version(client.admin().status().await?.cluster_version);
         plan = AccessRestorePlan::new(saved, &current, scope, confines);
         if is_new && !self.dry_run {
             plan.checkpoint = UnfinishedRestoreMarker::write_or_delete_marker(

@@ -4,6 +4,7 @@
 //! node which credentials its clients are using.
 
 use quorate_gossip::Instant;
+use quorate_model::format_gate::EMPTY_GRANTS;
 use quorate_runtime::{
     cluster::authorization::check_self_lockout,
     context::{Cx, Origin},
@@ -11,7 +12,9 @@ use quorate_runtime::{
     poll_nodes::poll_nodes,
     scatter_gather::ScatterGather,
 };
-use quorate_wire::{AccessReply, AccessRequest, ErrorBody, Response, WithTimeout};
+use quorate_wire::{
+    AccessChange, AccessReply, AccessRequest, ErrorBody, Grant, Response, WithTimeout,
+};
 
 use super::config_change::{ConfigChange, serving_nodes};
 
@@ -33,6 +36,9 @@ pub(crate) fn on_request(
         }
         AccessRequest::Change(change) => {
             check_self_lockout(principal, &change)?;
+            if matches!(&change, AccessChange::Grant { grant, .. } if *grant == Grant::default()) {
+                EMPTY_GRANTS.require_enabled(cx.cluster.cluster_format_version())?;
+            }
             Ok(Some((ConfigChange::Access(change), deadline)))
         }
     }
