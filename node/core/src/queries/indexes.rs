@@ -49,6 +49,8 @@ use quorate_runtime::{
 use quorate_wire::{IndexBuild, IndexInfo, JobProgress};
 
 const SCAN_PAGE_BYTES_MAX: usize = 256 << 10;
+/// A write deletes at most this many bytes of a marked record's entries per index. Queries delete the rest.
+const LOST_TERMS_BYTES_MAX: usize = 32 << 20;
 /// A sweep reindexes this many records at a time, and checks at this interval whether they are done.
 const REINDEXED_RECORDS_MAX: usize = 32;
 const REINDEX_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -131,13 +133,27 @@ impl DerivedTable for IndexBuildState {
         // The old entries come first, so that the new state can reuse those of unchanged values.
         // A record is unread only if the bucket had no index when its write began, so it has no entries.
         let prior: Vec<PriorState> = write.possible_prior_states().collect();
-        let mut prior = prior.iter().filter_map(PriorState::if_read);
+        let prior = prior.iter().filter_map(PriorState::if_read);
         let old = prior.clone().flat_map(|state| state.index_entries(write.key, rules, None));
         let old: BTreeSet<Bytes> = old.collect();
-        let new = write.new.index_entries(write.key, rules, prior.next_back());
+        let new = write.new.index_entries(write.key, rules, prior.clone().next_back());
         // Keep the old entries of a suspect record: they may belong to versions lost to corruption.
         if !write.new.may_lack_writes() {
-            batch.extend(old.difference(&new).cloned().map(secondary_index::delete_entry));
+            let mut obsolete: BTreeSet<Bytes> = old.difference(&new).cloned().collect();
+            for index in indexes.iter() {
+                let marker = secondary_index::unindexed_marker(index.id, write.key);
+                if old.contains(&marker) || new.contains(&marker) {
+                    let marked = prior.clone().filter(|_| old.contains(&marker));
+                    follow_terms_of_marked_record(
+                        index,
+                        write.key,
+                        marked,
+                        write.new,
+                        &mut obsolete,
+                    );
+                }
+            }
+            batch.extend(obsolete.into_iter().map(secondary_index::delete_entry));
         }
         batch.extend(new.into_iter().map(secondary_index::put_entry));
     }
@@ -453,6 +469,28 @@ impl IndexBuildState {
         ));
         (writes, IndexTask::Finish(build))
     }
+}
+
+/// Adjusts the entries that a write deletes, for a record that has or had the marker of unindexed values.
+///
+/// Such a record keeps an entry until it loses the term. A query reads the markers and the entries at
+/// different times, and could otherwise find neither. So any term of the `marked` states may have an entry.
+fn follow_terms_of_marked_record<'a>(
+    index: &IndexInfo,
+    key: &RecordKey,
+    marked: impl Iterator<Item = &'a LocalRecord>,
+    new: &LocalRecord,
+    obsolete: &mut BTreeSet<Bytes>,
+) {
+    let (kept, store_key) = (new.term_prefixes(index), key.store_key());
+    obsolete.retain(|entry| entry.strip_suffix(&store_key[..]).is_none_or(|it| !kept.contains(it)));
+    let mut bytes = 0;
+    let lost = marked.flat_map(|state| state.term_prefixes(index)).filter(|it| !kept.contains(it));
+    let lost = lost.map(|prefix| Bytes::from([&prefix[..], &store_key].concat()));
+    obsolete.extend(lost.take_while(|entry| {
+        bytes += secondary_index::ENTRY_OVERHEAD_BYTES + entry.len();
+        bytes <= LOST_TERMS_BYTES_MAX
+    }));
 }
 
 fn page_bounds(cx: &Cx<'_>, from: Bytes) -> ScanBounds {

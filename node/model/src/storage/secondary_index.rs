@@ -219,6 +219,11 @@ pub fn entry_key(index: u64, term: &[u8], record: &RecordKey) -> Bytes {
     out.into()
 }
 
+/// Returns the entry that marks `record` as having unindexed values.
+pub fn unindexed_marker(index: u64, record: &RecordKey) -> Bytes {
+    entry_key(index, UNINDEXED_MARKER_TERM, record)
+}
+
 /// Returns the id of an entry's index.
 pub fn index_id_of_entry(entry: &[u8]) -> Option<u64> {
     entry.first_chunk().copied().map(u64::from_be_bytes)

@@ -14,6 +14,7 @@ use quorate_model::storage::{
     RecordKey,
     secondary_index::{self, IndexRules},
 };
+use quorate_wire::IndexInfo;
 
 use super::{
     Replica,
@@ -52,6 +53,14 @@ impl LocalRecord {
             entries = Cow::Owned(compute());
         }
         entries.by_value.iter().flatten().cloned().collect()
+    }
+
+    /// Returns the entries, without their record key, that all terms of the values would have in an index.
+    /// Unlike the entries, these are never replaced by a marker.
+    pub fn term_prefixes(&self, index: &IndexInfo) -> BTreeSet<Vec<u8>> {
+        let values = self.stored().into_iter().flat_map(|stored| sibling_values(stored));
+        let terms = values.flat_map(|value| secondary_index::extract_terms(index, value));
+        terms.map(|term| secondary_index::exact_term_key_prefix(index.id, &term)).collect()
     }
 
     /// Returns the cached entries of each value, if they are also right for a limit of `bytes_per_value`.
@@ -94,7 +103,16 @@ impl Replica {
         stale: Bytes,
         rules: &IndexRules,
     ) {
-        let needed = entry.latest.index_entries(&location.key, rules, None);
+        let mut needed = entry.latest.index_entries(&location.key, rules, None);
+        // A marked record keeps the earlier entries of its terms.
+        let prefix = stale.strip_suffix(&location.key.store_key()[..]).unwrap_or_default();
+        let has_term = |index: &IndexInfo| {
+            needed.contains(&secondary_index::unindexed_marker(index.id, &location.key))
+                && entry.latest.term_prefixes(index).contains(prefix)
+        };
+        if rules.indexes.iter().any(has_term) {
+            needed.insert(stale.clone());
+        }
         if !entry.latest.may_lack_writes() && !needed.contains(&stale) {
             self.store_latest_state(
                 io_ids,

@@ -8,6 +8,7 @@ use quorate_model::storage::{
     lost_range::LostTokenRange, secondary_index,
 };
 use quorate_ring::ClusterVersion;
+use quorate_runtime::message::Message;
 use quorate_wire::{
     BucketChange, IndexInfo, MaintenanceRequest, QueryRange, QueryRequest, QuerySource, Request,
     Response,
@@ -137,6 +138,42 @@ fn values_with_too_many_terms_for_entries_are_found_in_order() {
     assert_eq!(find(&mut fixture, "a", "z", false), "123456");
     assert_eq!(find(&mut fixture, "a", "z", true), "324561");
     assert_eq!(find(&mut fixture, "n", "q", false), "54");
+}
+
+#[test]
+fn marked_record_keeps_its_entries_until_it_loses_their_terms() {
+    let mut fixture = Fixture::new(1);
+    fixture.advance_ms(5_000);
+    // Room for two entries per value, or for one if there are three values.
+    fixture.node.shared.cluster.limits.index_bytes_max = 250;
+    create_indexes(&mut fixture, "a");
+    // The first byte of each entry's term, with `?` for the marker.
+    let terms = |fixture: &Fixture| -> String {
+        let entries = fixture.table_contents(Table::Index).into_iter();
+        entries
+            .map(|(entry, _)| if entry[8] == 0xff { '?' } else { char::from(entry[8]) })
+            .collect()
+    };
+    let replace = |fixture: &mut Fixture, value: &'static str| {
+        let get = fixture.get("1", 1);
+        let context = fixture.expect_get_reply(get).context.clone();
+        let request = fixture.put("1", |write| {
+            write.value = Some(value.into());
+            write.context = context;
+        });
+        fixture.expect_written(request);
+    };
+    for letters in ["ab", "c", "d"] {
+        put_terms(&mut fixture, "1", letters);
+    }
+    assert_eq!(terms(&fixture), "abcd?", "a sibling has taken the first value over the limit");
+    let entries = fixture.table_contents(Table::Index).into_iter().map(|(entry, _)| entry);
+    fixture.receive(1, Message::StaleIndexEntries { entries: entries.take(1).collect() });
+    assert_eq!(terms(&fixture), "abcd?");
+    replace(&mut fixture, r#"{"a":["a","c","x"]}"#);
+    assert_eq!(terms(&fixture), "ac?");
+    replace(&mut fixture, r#"{"a":["y"]}"#);
+    assert_eq!(terms(&fixture), "y");
 }
 
 #[test]
