@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use quorate_sim::{Options, options::SiteOptions, test_cluster::TestCluster};
 use quorate_wire::{
-    BatchWriteOutcome, BucketChange, BucketOptions, BucketRequest, Conflicts, ErrorCode, GetReply,
-    GetRequest, Mode, Request, Response, Restore, RestoredSibling, WriteBatchRequest, WriteGuard,
-    WriteRequest,
+    BatchWriteOutcome, BucketChange, BucketOptions, BucketRequest, Condition, Conflicts, ErrorCode,
+    GetReply, GetRequest, Mode, Request, Response, Restore, RestoredSibling, Sites, UpdateKind,
+    WriteBatchRequest, WriteGuard, WriteRequest,
 };
 
 const BUCKET: &str = "restored";
@@ -164,6 +164,42 @@ fn only_one_of_concurrent_restores_through_different_nodes_applies() {
         });
         assert_eq!(applied.len(), 1, "{mode}");
         key.assert_restored(0, applied[0].1);
+        key.cluster.finish();
+    }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn only_one_of_two_sites_sets_a_counter_in_all_sites() {
+    for is_restore in [[true, true], [true, false], [false, false]] {
+        let sites =
+            SiteOptions { delay: 40_000_000, ..SiteOptions::of(&[3, 3], "eu=3,us=3", "eu=3") };
+        let options = Options { nodes: 6, sites, ..Options::fault_free(2) };
+        let mut key = RestoreFixture::new(Mode::Counter, options);
+        let started = [(0, 10), (1, 20)].map(|(site, number)| {
+            let write = WriteRequest { sites: Some(Sites::All), ..key.request(number, None) };
+            let request = if is_restore[site] {
+                Request::Restore(write)
+            } else {
+                let (update, condition) = (UpdateKind::Increment, Condition::IfAbsent);
+                Request::Put(WriteRequest {
+                    restore: None,
+                    guard: None,
+                    update,
+                    condition,
+                    ..write
+                })
+            };
+            (key.cluster.start_admin(3 * site, request, TIMEOUT_MS), number)
+        });
+        let mut applied = started.to_vec();
+        applied.retain(|(serial, _)| {
+            matches!(key.cluster.await_admin(*serial), Some(Response::Written(_)))
+        });
+        assert_eq!(applied.len(), 1, "{is_restore:?}");
+        for node in [0, 3] {
+            key.assert_restored(node, applied[0].1);
+        }
         key.cluster.finish();
     }
 }

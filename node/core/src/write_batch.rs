@@ -104,7 +104,7 @@ impl BatchEntry {
         let fits = request.update == UpdateKind::Set
             && request.context.is_none()
             && quorum.owners().contains(&cluster.me)
-            && (!write.needs_one_coordinator || is_first_reachable_owner(cx, key))
+            && (!write.needs_one_coordinator || is_first_reachable_owner(cx, &write))
             && quorum.is_met(reaches);
         let gc_epoch = cx.replica.gc_epoch(key.token);
         (fits && !needs_hint && !needs_relay).then(|| Self {

@@ -9,11 +9,21 @@ use quorate_model::{
     },
 };
 use quorate_runtime::{context::Cx, replica::ClientWriteJob};
-use quorate_wire::Limit;
+use quorate_wire::{Limit, Mode};
 
 use crate::interface::validate::EventualWrite;
 
 impl EventualWrite {
+    /// True if the write gives a counter its value, and waits for all of several sites. It then needs the
+    /// same coordinator in every site: two winners would not be kept as siblings, but added up.
+    pub(super) fn sets_counter_in_all_sites(&self) -> bool {
+        let info = &self.bucket.info;
+        info.mode == Mode::Counter
+            && self.needs_one_coordinator
+            && self.value.is_some()
+            && (2..=usize::from(self.sites)).contains(&info.site_count())
+    }
+
     const fn pre_reads_like_get(&self) -> bool {
         matches!(self.effect.coordination_rules().pre_read, ReadBeforeWriteRule::LikeGet { .. })
     }

@@ -81,6 +81,8 @@ enum FallbackCoordinatorPolicy {
 pub struct CoordinatorCandidates {
     record_key: RecordKey,
     owners: Vec<MemberId>,
+    /// True if `owners` has those of all sites, and not only those that serve this one.
+    spans_sites: bool,
     fallbacks: FallbackCoordinatorPolicy,
     order: CoordinatorOrder,
     /// True if this node's disk is slow to read the key. The other owners are then asked first.
@@ -102,6 +104,7 @@ impl CoordinatorCandidates {
         Self {
             owners: cx.cluster.owners_serving_this_site(&record_key).into_vec(),
             record_key,
+            spans_sites: false,
             fallbacks: FallbackCoordinatorPolicy::None,
             order,
             is_local_disk_slow: false,
@@ -119,7 +122,16 @@ impl CoordinatorCandidates {
         if write.sloppy {
             candidates.fallbacks = FallbackCoordinatorPolicy::Reachable;
         }
+        if write.sets_counter_in_all_sites() {
+            candidates.owners = cx.cluster.owners(&write.record_key);
+            candidates.spans_sites = true;
+        }
         candidates
+    }
+
+    /// Returns the first owner that this node can reach.
+    pub(super) fn first_reachable(&self, cx: &Cx<'_>) -> Option<MemberId> {
+        self.owners.iter().copied().find(|owner| cx.cluster.can_reach(*owner))
     }
 
     /// Returns the candidates for a write that this node received as a fallback: the owners, then this node.
@@ -661,7 +673,11 @@ impl ForwardOp {
     fn on_config_changed(&mut self, cx: &Cx<'_>) -> StepOutcome {
         if let Ok(bucket) = cx.cluster.catalogue.find(&self.write.bucket) {
             let record_key = cx.cluster.record_key(&bucket, &self.write.key, self.write.sort_key());
-            self.coordinators.owners = cx.cluster.owners_serving_this_site(&record_key).into_vec();
+            self.coordinators.owners = if self.coordinators.spans_sites {
+                cx.cluster.owners(&record_key)
+            } else {
+                cx.cluster.owners_serving_this_site(&record_key).into_vec()
+            };
         }
         self.stale_epoch_backoff.reset();
         if self.attempts.is_empty() || self.deferred_response.is_some() {

@@ -2,10 +2,10 @@
 //! a node to which it forwards the write.
 //!
 //! Any owner can coordinate an ordinary put. Conditional writes and deletes go to the first reachable owner,
-//! so that two of them can pass the same check only if that node is down or silent.
+//! so that two of them can pass the same check only if that node is down or silent. Each site has its own
+//! first owner, except for a write that sets a counter in all sites.
 
 use quorate_gossip::Instant;
-use quorate_model::storage::RecordKey;
 use quorate_ring::MemberId;
 use quorate_runtime::{
     context::{Cx, Origin},
@@ -63,10 +63,9 @@ pub fn coordinate_or_forward(
     Ok(())
 }
 
-/// True if this node coordinates the key's conditional writes and deletes.
-pub fn is_first_reachable_owner(cx: &Cx<'_>, key: &RecordKey) -> bool {
-    let owners = cx.cluster.owners_serving_this_site(key);
-    owners.iter().find(|owner| cx.cluster.can_reach(**owner)) == Some(&cx.cluster.me)
+/// True if this node coordinates a write that needs one coordinator.
+pub fn is_first_reachable_owner(cx: &Cx<'_>, write: &EventualWrite) -> bool {
+    CoordinatorCandidates::for_eventual_write(cx, write).first_reachable(cx) == Some(cx.cluster.me)
 }
 
 /// True if this fallback should try forwarding to the owners before coordinating the write itself. An owner
@@ -102,7 +101,7 @@ fn coordinator_role(
             let forwards = (is_disk_low || write.timing.lacks_cluster_time())
                 && (owners.iter().any(is_other) || fallbacks().iter().any(is_other));
             let is_eligible = if write.needs_one_coordinator {
-                is_first_reachable_owner(cx, &write.record_key)
+                is_first_reachable_owner(cx, write)
             } else {
                 owners.contains(&me)
             };
