@@ -208,6 +208,23 @@ fn hints_are_delivered_after_restart_without_traffic() {
     assert_eq!(hint_count(&fixture), 0);
 }
 
+/// A backup relies on this to tell that a node which reports no hints may have some.
+#[test]
+fn node_that_is_reading_its_hints_has_a_reason_in_the_report_but_is_not_silent() {
+    use quorate_wire::{MaintenanceReply, MaintenanceRequest, Response};
+    let mut fixture = Fixture::new(1);
+    fixture.restart();
+    for reasons in [1, 0] {
+        let request = fixture.request(MaintenanceRequest::Hints.with_timeout(1_000));
+        let reply = fixture.reply_for(request);
+        let Some(Response::Maintenance(MaintenanceReply::Hints(report))) = reply else {
+            panic!("{reply:?}");
+        };
+        assert_eq!((report.reasons.len(), report.silent.len()), (reasons, 0));
+        fixture.advance_ms(1_000);
+    }
+}
+
 #[test]
 fn hint_for_departed_node_goes_to_all_owners() {
     let mut fixture = Fixture::new(5);
