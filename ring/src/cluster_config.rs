@@ -115,7 +115,8 @@ pub struct ClusterConfig {
     pub voters: Vec<ConfigVoter>,
     /// During a ring change, the members that are in only one of the two rings, ordered by node.
     /// Paxos on the keys of strong buckets needs them in both `Moving` and `Switched`, but `voters`
-    /// has each in only one of these phases.
+    /// has each in only one of these phases. The dead are listed too, so that an abort names the same
+    /// directories again, and not ones that have replaced them.
     pub joining_or_leaving: Vec<ConfigVoter>,
     /// Members that the operator has declared permanently dead. A ring change does not wait for them.
     pub dead: Vec<MemberId>,
@@ -189,17 +190,17 @@ impl ClusterConfig {
         uuid: impl Fn(MemberId) -> NodeUuid,
     ) -> Self {
         let old = self.ring.clone();
-        let voters_of = |ring| {
-            voters_for_ring(ring, &dead, |node| self.data_dir_id_in_next_config(node, &uuid))
+        let voters_of = |ring, dead| {
+            voters_for_ring(ring, dead, |node| self.data_dir_id_in_next_config(node, &uuid))
         };
-        let mut joining_or_leaving = [voters_of(&old), voters_of(&ring)].concat();
+        let mut joining_or_leaving = [voters_of(&old, &[]), voters_of(&ring, &[])].concat();
         joining_or_leaving
             .retain(|voter| old.member(voter.node).is_none() || ring.member(voter.node).is_none());
         joining_or_leaving.sort_unstable();
         let next = self.next_epoch_config(Phase::Moving, note);
         self.update_removal_history(Self {
             base_epoch: self.epoch,
-            voters: voters_of(&old),
+            voters: voters_of(&old, &dead),
             joining_or_leaving,
             ring: Ring { epoch: next.epoch, ..ring },
             old_ring: Some(old),
@@ -323,9 +324,14 @@ impl ClusterConfig {
     }
 
     /// Returns the id of the data directory with which a member takes part in Paxos on keys of strong
-    /// buckets. Covers joining and leaving members too.
+    /// buckets. Covers joining and leaving members too, but not the dead.
     #[must_use]
     pub fn paxos_acceptor_data_dir_id(&self, node: MemberId) -> Option<NodeUuid> {
+        let is_dead = self.phase != Phase::Stable && self.dead.contains(&node);
+        self.listed_data_dir_id(node).filter(|_| !is_dead)
+    }
+
+    fn listed_data_dir_id(&self, node: MemberId) -> Option<NodeUuid> {
         let mut all = self.voters.iter().chain(&self.joining_or_leaving);
         all.find(|voter| voter.node == node).map(|voter| voter.uuid)
     }
@@ -344,7 +350,7 @@ impl ClusterConfig {
         node: MemberId,
         uuid: &impl Fn(MemberId) -> NodeUuid,
     ) -> NodeUuid {
-        self.paxos_acceptor_data_dir_id(node).unwrap_or_else(|| uuid(node))
+        self.listed_data_dir_id(node).unwrap_or_else(|| uuid(node))
     }
 
     /// Records in `next` the differences from this configuration: newly dead nodes, suspensions, data

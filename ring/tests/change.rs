@@ -218,6 +218,18 @@ fn joining_and_leaving_members_stay_acceptors_during_ring_change() {
     }
 }
 
+#[test]
+fn aborted_removal_does_not_register_a_replaced_directory() {
+    let named = with_directories(&initial_config(4, 8));
+    let dead = member(0).id;
+    for stable in [named.with_suspended_members(&[dead], String::new()), named] {
+        let next = stable.ring.next_ring_for_members((1..4).map(member).collect()).unwrap();
+        let moving = stable.begin_ring_change(next, vec![dead], String::new(), uuid);
+        let aborted = moving.abort_ring_change(|_| NodeUuid::new(99)).unwrap();
+        assert_eq!(aborted.voters, stable.voters);
+    }
+}
+
 fn with_directories(config: &ClusterConfig) -> ClusterConfig {
     let voters = config.voters.iter().map(|voter| ConfigVoter { uuid: uuid(voter.node), ..*voter });
     config.with_data_dir_ids(&voters.collect::<Vec<_>>(), "named".to_owned())
