@@ -17,8 +17,6 @@ pub(crate) struct Failure {
     pub(crate) code: ErrorCode,
     pub(crate) message: String,
     pub(crate) cause: Option<Cause>,
-    /// The part of `message` that describes the problem, without the node's outcome and advice.
-    pub(crate) problem: Option<Box<str>>,
     /// Additional fields for the JSON form of the error, beside `code` and `message`.
     pub(crate) details: Value,
     /// A suggested next step for the user. Not part of the JSON output.
@@ -35,14 +33,7 @@ impl Failure {
     }
 
     pub(crate) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        Self {
-            code,
-            message: message.into(),
-            cause: None,
-            problem: None,
-            details: json!({}),
-            advice: None,
-        }
+        Self { code, message: message.into(), cause: None, details: json!({}), advice: None }
     }
 
     pub(crate) fn usage(message: impl Into<String>) -> Self {
@@ -64,14 +55,13 @@ impl fmt::Display for Failure {
 impl From<ErrorBody> for Failure {
     fn from(mut body: ErrorBody) -> Self {
         // Commands add to the message what they have applied so far, so the JSON omits the node's parts.
-        let problem = body.problem.take();
+        body.problem = None;
         body.advice = None;
         Self {
             code: body.code,
             details: quorate_view::error::error_details_json(&body),
             message: body.message,
             cause: body.cause,
-            problem,
             advice: None,
         }
     }
