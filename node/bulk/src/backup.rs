@@ -28,7 +28,7 @@ use std::{
 };
 
 use quorate_client::{Client, raw};
-use quorate_runtime::cluster::buckets::check_bucket_name;
+use quorate_model::bucket_rules::check_bucket_name;
 use quorate_view::text_formats::rfc3339;
 use quorate_wire::ErrorCode;
 

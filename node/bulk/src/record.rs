@@ -10,7 +10,7 @@ mod writer;
 pub(crate) use self::{
     coverage::{ScanCoverage, UNREACHABLE_TIMEOUT},
     json_line::{RECORD_LINE_BYTES_MAX, decode_key},
-    scan::{ValueSummary, bucket_id},
+    scan::{ValueSummary, listing_cursors},
     writer::{RecordWriteOutcome, RecordWriter, WritePurpose, counter::CounterExpiry},
 };
 pub use self::{

@@ -53,8 +53,3 @@ mod strong;
 #[cfg(test)]
 mod tests;
 mod write_batch;
-
-pub use queries::{
-    cursor::{CursorScope, unverified_cursor_position},
-    key_listing::encode_listing_cursor,
-};

@@ -13,7 +13,6 @@
 //! | file | what it does |
 //! |---|---|
 //! | `merge_pages.rs` | aligns the pages of several nodes, and compares their copies |
-//! | `cursor.rs` | the envelope of the cursors that clients get |
 //! | `key_listing.rs` | the coordinator of a listing of keys, with or without values |
 //! | `sweep.rs` | reads all hints and replicas for a backup, and decides whether a write can be missing |
 //! | `swept_get.rs` | the coordinator of a backup's get |
@@ -21,7 +20,6 @@
 //! | `query.rs` | the coordinator of a query |
 //! | `indexes.rs` | this node's part of each secondary index |
 
-pub(crate) mod cursor;
 pub(crate) mod indexes;
 pub(crate) mod key_listing;
 pub(crate) mod merge_pages;

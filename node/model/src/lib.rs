@@ -43,6 +43,8 @@
 //! assert_eq!(on_b.siblings().len(), 1);
 //! ```
 
+pub mod bucket_rules;
+pub mod cursor;
 pub mod format_gate;
 pub mod gc_epoch;
 pub mod indexed_queue;

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use quorate_client::Context;
-use quorate_core::{CursorScope, unverified_cursor_position};
+use quorate_model::cursor::{CursorScope, unverified_cursor_position};
 use quorate_redis::{
     command::{
         CommandSpec, DEL, KeyCommand, KeyspaceCommand, ReplyCombiner, SMEMBERS, SetOperation, TYPE,

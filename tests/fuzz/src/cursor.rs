@@ -3,10 +3,12 @@
 use std::cell::RefCell;
 
 use bytes::Bytes;
-use quorate_core::{CursorScope, unverified_cursor_position};
-use quorate_model::storage::{
-    scan::{ScanOrder, StoreRange},
-    secondary_index,
+use quorate_model::{
+    cursor::{CursorScope, unverified_cursor_position},
+    storage::{
+        scan::{ScanOrder, StoreRange},
+        secondary_index,
+    },
 };
 use quorate_runtime::cluster::buckets::Catalogue;
 use quorate_wire::{

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use quorate_core::unverified_cursor_position;
+use quorate_model::cursor::unverified_cursor_position;
 use quorate_wire::{KeyItem, KeysReply, KeysRequest, Request};
 
 use crate::{

@@ -4,8 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_core::CursorScope;
-use quorate_model::storage::{Table, format};
+use quorate_model::{
+    cursor::CursorScope,
+    storage::{Table, format},
+};
 use quorate_ring::{ClusterConfig, Token};
 use quorate_runtime::{
     cluster::buckets::Catalogue,

@@ -9,7 +9,7 @@ use std::{
 };
 
 use quorate_client::Client;
-use quorate_runtime::cluster::buckets::DEFAULT_BUCKET;
+use quorate_model::bucket_rules::DEFAULT_BUCKET;
 use quorate_wire::ErrorCode;
 
 use super::{

@@ -8,11 +8,9 @@ use std::{
 
 use bytes::Bytes;
 use quorate_client::{Client, Cursor, raw};
-use quorate_core::encode_listing_cursor;
-use quorate_model::storage::RecordKey;
+use quorate_model::cursor::ListingCursors;
 use quorate_ring::Token;
-use quorate_runtime::message::BucketId;
-use quorate_wire::{BucketInfo, KeyItem, Mode, Name, record_name};
+use quorate_wire::{BucketInfo, KeyItem, Mode, Name};
 
 use super::{
     manifest::KeySortPosition,
@@ -101,7 +99,7 @@ async fn has_run_since(client: &Client, began: &str) -> bool {
 pub(super) fn merge_with_base_backup_keys<'a>(
     chain: &'a BackupChain,
     bucket: &'a BucketInfo,
-    id: BucketId,
+    cursors: ListingCursors,
     changed: BTreeSet<KeySortPosition>,
 ) -> impl Iterator<Item = (KeyItem, Bytes)> + 'a {
     let mut indexed = chain
@@ -120,13 +118,8 @@ pub(super) fn merge_with_base_backup_keys<'a>(
             Some((position, Some(0)))
         })
     });
-    listed.map(move |(((token, _), Name { key, sort }), digest): (((Token, _), _), _)| {
-        let stored =
-            if bucket.sorted { record_name::encode_key_and_sort(&key, &sort) } else { key.clone() };
-        let cursor = encode_listing_cursor(
-            chain.newest_manifest().seed,
-            &RecordKey::new(token.get(), id, stored),
-        );
-        (KeyItem { key, sort, digest, values: None }, cursor)
+    listed.map(move |(((token, _), name), digest): (((Token, _), Name), _)| {
+        let cursor = cursors.after_key(token.get(), &name);
+        (KeyItem { key: name.key, sort: name.sort, digest, values: None }, cursor)
     })
 }

@@ -28,8 +28,8 @@ use crate::{
     progress::ProgressDisplayTask,
     progress_counters::ProgressCounters,
     record::{
-        BucketScan, ClusterTimeAtStart, ScanCoverage, UNREACHABLE_TIMEOUT, ValuePage, bucket_id,
-        check_bucket_not_dropped,
+        BucketScan, ClusterTimeAtStart, ScanCoverage, UNREACHABLE_TIMEOUT, ValuePage,
+        check_bucket_not_dropped, listing_cursors,
     },
 };
 
@@ -238,7 +238,7 @@ impl BucketBackupTask {
                 let listing = changed_keys::merge_with_base_backup_keys(
                     chain,
                     &settings,
-                    bucket_id(&settings)?,
+                    listing_cursors(seed, &settings)?,
                     changed,
                 );
                 source = source.with_prelisted_keys(Box::new(listing));

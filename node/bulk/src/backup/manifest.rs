@@ -12,8 +12,8 @@ use std::collections::BTreeSet;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
+use quorate_model::bucket_rules::BUCKETS_MAX;
 use quorate_ring::Token;
-use quorate_runtime::cluster::buckets::BUCKETS_MAX;
 use quorate_view::escape::{escape_line, needs_escape};
 use quorate_wire::{AccessRules, BucketInfo, Name};
 use serde::{Deserialize, Serialize};

@@ -16,8 +16,10 @@ use std::{
 
 use futures_util::StreamExt as _;
 use quorate_client::{Client, raw};
-use quorate_model::format_gate::EMPTY_GRANTS;
-use quorate_runtime::cluster::buckets::{DEFAULT_BUCKET, DEFAULT_REPLICAS, check_bucket_name};
+use quorate_model::{
+    bucket_rules::{DEFAULT_BUCKET, DEFAULT_REPLICAS, check_bucket_name},
+    format_gate::EMPTY_GRANTS,
+};
 use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, IndexInfo, Mode};
 
 pub use self::counts::RestoreCounts;

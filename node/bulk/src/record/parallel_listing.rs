@@ -6,9 +6,7 @@
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesOrdered};
 use quorate_client::{Cursor, Error, Keys, raw};
-use quorate_core::{encode_listing_cursor, unverified_cursor_position};
-use quorate_model::storage::RecordKey;
-use quorate_runtime::message::BucketId;
+use quorate_model::cursor::ListingCursors;
 use quorate_wire::KeysReply;
 use tokio::task::{JoinHandle, yield_now};
 
@@ -27,8 +25,7 @@ type TokenRangePage = (TokenRange, u32, Result<KeysReply, Error>);
 
 /// A listing in progress.
 pub(super) struct ParallelKeyListing {
-    seed: u32,
-    bucket: BucketId,
+    cursors: ListingCursors,
     /// A range that needs another request. It precedes all ranges in `requests`.
     unfinished: Option<TokenRange>,
     requests: FuturesOrdered<JoinHandle<TokenRangePage>>,
@@ -40,11 +37,10 @@ pub(super) struct ParallelKeyListing {
 }
 
 impl ParallelKeyListing {
-    /// Starts a listing after `cursor`. `seed` is the ring's hash seed.
-    pub(super) fn new(seed: u32, bucket: BucketId, cursor: Bytes) -> Self {
+    /// Starts a listing after `cursor`.
+    pub(super) fn new(cursors: ListingCursors, cursor: Bytes) -> Self {
         Self {
-            seed,
-            bucket,
+            cursors,
             unfinished: None,
             requests: FuturesOrdered::new(),
             next_range_start: Some(cursor),
@@ -94,14 +90,13 @@ impl ParallelKeyListing {
 
     fn next_token_range(&mut self) -> Option<TokenRange> {
         let cursor = self.next_range_start.take()?;
-        let last_token = ring_token_of_cursor(&cursor).saturating_add(self.range_width);
+        let last_token = ListingCursors::token(&cursor).saturating_add(self.range_width);
         self.next_range_start = self.cursor_after_token(last_token);
         Some(TokenRange { cursor, last_token, is_whole: true })
     }
 
     fn cursor_after_token(&self, token: u64) -> Option<Bytes> {
-        let position = RecordKey::new(token.checked_add(1)?, self.bucket, Bytes::new());
-        Some(encode_listing_cursor(self.seed, &position))
+        Some(self.cursors.before_token(token.checked_add(1)?))
     }
 
     /// Schedules the remainder of `range`, and returns its page with a cursor valid for the whole bucket.
@@ -114,8 +109,8 @@ impl ParallelKeyListing {
         let last_token = range.last_token;
         // Estimate the key density, but not from the first page, which is only a small probe of value sizes.
         if std::mem::replace(&mut self.has_begun, true) && range.is_whole {
-            let reached = page.cursor.as_ref().map_or(last_token, ring_token_of_cursor);
-            let covered = reached.saturating_sub(ring_token_of_cursor(&range.cursor));
+            let reached = page.cursor.as_ref().map_or(last_token, ListingCursors::token);
+            let covered = reached.saturating_sub(ListingCursors::token(&range.cursor));
             // Ranges aim at three quarters of a page, so that few overflow by chance.
             let percent = match page.cursor {
                 Some(_) => 75,
@@ -143,12 +138,6 @@ fn spawn_range_request(keys: &Keys, limit: u32, range: TokenRange) -> JoinHandle
     tokio::spawn(async move { (range, limit, raw::keys_page(&keys).await) })
 }
 
-/// Returns the ring token of a listing cursor, or zero for an empty cursor.
-fn ring_token_of_cursor(cursor: &Bytes) -> u64 {
-    let position = unverified_cursor_position(cursor);
-    position.first_chunk().map_or(0, |token| u64::from_be_bytes(*token))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -156,7 +145,9 @@ mod tests {
     /// Pages have one key if values are large or the link is slow.
     #[test]
     fn empty_ranges_grow_even_if_pages_have_one_key() {
-        let mut listing = ParallelKeyListing::new(0, BucketId(1), Bytes::new());
+        let bucket = quorate_wire::BucketInfo { id: Some(1), ..Default::default() };
+        let cursors = ListingCursors::new(0, &bucket).unwrap();
+        let mut listing = ParallelKeyListing::new(cursors, Bytes::new());
         (listing.has_begun, listing.range_width) = (true, 1_000);
         for _ in 0..64 {
             let Some(range) = listing.next_token_range() else { return };

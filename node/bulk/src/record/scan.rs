@@ -10,8 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_client::{Client, Error, Get, raw};
-use quorate_model::versions::key_listing_digest;
-use quorate_runtime::message::BucketId;
+use quorate_model::{cursor::ListingCursors, versions::key_listing_digest};
 use quorate_wire::{BucketInfo, ErrorCode, GetReply, KeyItem, KeysReply, Name};
 use serde::{Deserialize, Serialize};
 
@@ -140,10 +139,10 @@ impl<'a> BucketScan<'a> {
             retry_for: retry_for.unwrap_or(DEFAULT_READ_RETRY_TIMEOUT),
             tally,
         };
-        let id = bucket_id(bucket)?;
+        let cursors = listing_cursors(seed, bucket)?;
         Ok(Self {
             reader,
-            listing: Some(ParallelKeyListing::new(seed, id, cursor)),
+            listing: Some(ParallelKeyListing::new(cursors, cursor)),
             lists_values: true,
             is_throttled: false,
             is_link_slow: false,
@@ -373,10 +372,10 @@ impl<'a> ValueReader<'a> {
     }
 }
 
-/// Returns the id of a bucket. Fails if the settings lack it, since any default would name another bucket.
-pub(crate) fn bucket_id(bucket: &BucketInfo) -> Result<BucketId, BulkError> {
+/// Fails if the settings lack the bucket's id, since any default would name another bucket.
+pub(crate) fn listing_cursors(seed: u32, bucket: &BucketInfo) -> Result<ListingCursors, BulkError> {
     let message = "the node sent an unexpected type of response; please report this as a bug";
-    bucket.id.map(BucketId).ok_or_else(|| BulkError::new(ErrorKind::Internal, message))
+    ListingCursors::new(seed, bucket).ok_or_else(|| BulkError::new(ErrorKind::Internal, message))
 }
 
 /// Fails with `unknown_bucket` if the bucket was dropped, even if a new bucket has its name now.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_dynamo::interface::validate::invalid_argument_error;
 use quorate_model::{
+    cursor::CursorScope,
     quorum::Threshold,
     storage::{KEY_BYTES_MAX, RecordKey, change_log::LogPosition, data_dir_identity::Identity},
 };
@@ -16,8 +17,6 @@ use quorate_runtime::{
 use quorate_wire::{ErrorBody, ErrorCode, FeedPart, FeedRequest, decode_body};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
-
-use crate::queries::cursor::CursorScope;
 
 #[cfg(test)]
 mod tests;

@@ -18,7 +18,7 @@ mod swept;
 
 use std::collections::BTreeSet;
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use litemap::LiteMap;
 use quorate_dynamo::interface::{
     client_version::to_client_version,
@@ -26,10 +26,11 @@ use quorate_dynamo::interface::{
 };
 use quorate_gossip::Instant;
 use quorate_model::{
+    cursor::{decode_listing_cursor, encode_listing_cursor},
     key::store_key_successor,
     quorum::{Nodes, Quorum, Threshold},
     storage::{
-        BucketId, RecordKey, format,
+        RecordKey, format,
         lost_range::CORRUPTION_ADVICE,
         scan::{ScanOrder, StoreRange},
     },
@@ -50,7 +51,6 @@ use quorate_wire::{
 };
 
 use super::{
-    cursor::CursorScope,
     merge_pages::{MergedPages, RowCopies, result_if_copies_agree},
     sweep::{Sweep, needs_sweep},
 };
@@ -60,25 +60,6 @@ type ListingSweep = Sweep<ReadRange, ReadRange>;
 
 /// The maximum number of nodes contacted per round. A small cluster lists a page in one round.
 const NODES_PER_ROUND_MAX: usize = 8;
-
-/// Returns the cursor of a listing that has ended at `position`, in a ring with this seed.
-#[must_use]
-pub fn encode_listing_cursor(seed: u32, position: &RecordKey) -> Bytes {
-    let scope = CursorScope::Listing { seed, bucket: position.bucket };
-    scope.encode_cursor(&[&position.token.to_be_bytes(), &position.key[..]].concat())
-}
-
-/// Returns the position after which a page begins.
-fn decode_cursor(seed: u32, bucket: BucketId, cursor: &Bytes) -> Result<RecordKey, ErrorBody> {
-    if cursor.is_empty() {
-        return Ok(RecordKey::new(0, bucket, Bytes::new()));
-    }
-    let scope = CursorScope::Listing { seed, bucket };
-    let mut position =
-        scope.decode_cursor(cursor).or_else(|_| CursorScope::AnyListing.decode_cursor(cursor))?;
-    let token = position.try_get_u64().map_err(|_| scope.invalid_cursor_error())?;
-    Ok(RecordKey::new(token, bucket, position))
-}
 
 /// One page of a listing, coordinated by this node.
 #[derive(Debug)]
@@ -133,7 +114,7 @@ impl ListingOp {
         let sweep = sweep.transpose()?;
         let mut op = Self {
             origin,
-            position: decode_cursor(cx.cluster.ring.seed(), bucket.id, &request.cursor)?,
+            position: decode_listing_cursor(cx.cluster.ring.seed(), bucket.id, &request.cursor)?,
             request,
             bucket,
             round_last_token: 0,

@@ -10,6 +10,7 @@ use quorate_dynamo::{
     },
 };
 use quorate_model::{
+    cursor::CursorScope,
     key::{prefix_upper_bound, store_key_successor},
     storage::{
         RecordKey,
@@ -26,7 +27,6 @@ use quorate_wire::{
     ErrorBody, ErrorCode, GetReply, IndexInfo, QueryRange, QueryRequest, QuerySource, TermKind,
 };
 
-use super::cursor::CursorScope;
 use crate::queries::KEYS_PER_PAGE_MAX;
 
 /// A range of sort keys or terms.

@@ -37,24 +37,17 @@ use quorate_wire::{
 };
 use serde::{Deserialize, Deserializer, Serialize};
 
-pub use self::validation::{
-    BUCKET_NAME_BYTES_MAX, INDEXES_MAX, SIBLINGS_MAX, VALUE_BYTES_MAX, check_bucket_name,
-    check_quorum_in_range,
+pub use quorate_model::bucket_rules::{
+    BUCKET_NAME_BYTES_MAX, BUCKETS_MAX, DEFAULT_BUCKET, DEFAULT_REPLICAS, check_bucket_name,
 };
+
+pub use self::validation::{INDEXES_MAX, SIBLINGS_MAX, VALUE_BYTES_MAX, check_quorum_in_range};
 use self::validation::{
     JSON_POINTER_BYTES_MAX, apply_options, check_index, check_requested_options,
     check_resulting_settings, invalid_argument_error, truncate_name,
 };
 use super::strong_version_floors::IssuedVersionBounds;
 use crate::message::BucketId;
-
-/// Maximum number of buckets in a cluster.
-pub const BUCKETS_MAX: usize = 1_024;
-/// Name of the bucket that always exists.
-pub const DEFAULT_BUCKET: &str = "default";
-
-/// The default replication factor (N) of a bucket.
-pub const DEFAULT_REPLICAS: u8 = 3;
 
 const CATALOGUE_FORMAT_VERSION: u16 = 1;
 /// The id of the default bucket. It is above the ids of all created buckets.

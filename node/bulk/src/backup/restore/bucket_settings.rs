@@ -1,9 +1,11 @@
 //! Adapts the settings of a bucket in a backup to the cluster that restores it.
 
 use quorate_client::Client;
-use quorate_model::quorum::QuorumSettings;
+use quorate_model::{
+    bucket_rules::{DEFAULT_BUCKET, DEFAULT_REPLICAS},
+    quorum::QuorumSettings,
+};
 use quorate_ring::Ring;
-use quorate_runtime::cluster::buckets::{DEFAULT_BUCKET, DEFAULT_REPLICAS};
 use quorate_wire::{BucketInfo, BucketOptions, Mode, VersionBound};
 
 use crate::error::BulkError;

@@ -1,12 +1,13 @@
 //! Checks the names, settings and indexes of buckets.
 
-use quorate_model::versions::mode;
+use quorate_model::{
+    bucket_rules::{BUCKET_NAME_BYTES_MAX, check_name_syntax},
+    versions::mode,
+};
 use quorate_wire::{BucketInfo, BucketOptions, ErrorBody, ErrorCode, IndexInfo};
 
 use crate::cluster::strong_version_floors::VERSION_FLOOR_MAX;
 
-/// Maximum length of a bucket name in bytes.
-pub const BUCKET_NAME_BYTES_MAX: usize = 64;
 /// Maximum number of indexes of one bucket.
 pub const INDEXES_MAX: usize = 8;
 /// Maximum length of the JSON pointer of an index, in bytes.
@@ -22,26 +23,6 @@ pub(super) fn invalid_argument_error(message: impl Into<String>) -> ErrorBody {
 
 pub(super) fn truncate_name(name: &str) -> String {
     name.chars().take(BUCKET_NAME_BYTES_MAX).collect()
-}
-
-/// Checks the name of a bucket. The error says which names are valid.
-pub fn check_bucket_name(name: &str) -> Result<(), ErrorBody> {
-    check_name_syntax("a bucket", name)
-}
-
-fn check_name_syntax(kind: &str, name: &str) -> Result<(), ErrorBody> {
-    let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
-    if name.is_empty() || name.len() > BUCKET_NAME_BYTES_MAX || !name.bytes().all(good) {
-        return Err(invalid_argument_error(format!(
-            "{kind}'s name must be 1 to {BUCKET_NAME_BYTES_MAX} letters, digits, '.', '_' or '-'"
-        )));
-    }
-    if matches!(name, "." | ".." | "_batch") {
-        return Err(invalid_argument_error(format!(
-            "{kind} cannot have the name {name:?}, which has a special meaning in a URL"
-        )));
-    }
-    Ok(())
 }
 
 /// Validates a new index for a bucket.

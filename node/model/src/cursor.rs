@@ -1,17 +1,18 @@
-//! The envelope of the cursors that clients get from listings, queries and feeds.
+//! The format of the cursors that clients get from listings, queries and feeds.
 //!
 //! A cursor is a position, followed by a checksum of that position and its [`CursorScope`]. So a cursor that
 //! is corrupt or belongs to another request is rejected rather than misread. The checksum is not a signature:
 //! a client can forge any position, so decoded positions must be validated.
 
-use bytes::Bytes;
-use quorate_model::storage::{
-    BucketId,
-    scan::{ScanOrder, StoreRange},
-};
-use quorate_wire::{ErrorBody, ErrorCode};
+use bytes::{Buf as _, Bytes};
+use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Name, record_name::encode_key_and_sort};
 use serde::Serialize;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use crate::storage::{
+    BucketId, RecordKey,
+    scan::{ScanOrder, StoreRange},
+};
 
 const CHECKSUM_BYTES: usize = 8;
 
@@ -42,7 +43,7 @@ impl CursorScope<'_> {
     }
 
     /// Returns the position in a cursor. Fails if the cursor is corrupt or belongs to another scope.
-    pub(crate) fn decode_cursor(self, cursor: &Bytes) -> Result<Bytes, ErrorBody> {
+    pub fn decode_cursor(self, cursor: &Bytes) -> Result<Bytes, ErrorBody> {
         let position = unverified_cursor_position(cursor);
         if cursor.ends_with(&self.checksum(&position)) {
             Ok(position)
@@ -52,7 +53,7 @@ impl CursorScope<'_> {
     }
 
     /// Returns the error for a cursor that is invalid in this scope.
-    pub(crate) fn invalid_cursor_error(self) -> ErrorBody {
+    pub fn invalid_cursor_error(self) -> ErrorBody {
         let other = match self {
             Self::Listing { .. } | Self::AnyListing => {
                 "belongs to another bucket, an earlier bucket with this name, or another cluster"
@@ -74,6 +75,60 @@ impl CursorScope<'_> {
 #[must_use]
 pub fn unverified_cursor_position(cursor: &Bytes) -> Bytes {
     cursor.slice(..cursor.len().saturating_sub(CHECKSUM_BYTES))
+}
+
+/// Returns the cursor of a listing that has ended at `position`, in a ring with this seed.
+#[must_use]
+pub fn encode_listing_cursor(seed: u32, position: &RecordKey) -> Bytes {
+    let scope = CursorScope::Listing { seed, bucket: position.bucket };
+    scope.encode_cursor(&[&position.token.to_be_bytes(), &position.key[..]].concat())
+}
+
+/// Returns the position after which a page of a listing begins.
+pub fn decode_listing_cursor(
+    seed: u32,
+    bucket: BucketId,
+    cursor: &Bytes,
+) -> Result<RecordKey, ErrorBody> {
+    if cursor.is_empty() {
+        return Ok(RecordKey::new(0, bucket, Bytes::new()));
+    }
+    let scope = CursorScope::Listing { seed, bucket };
+    let mut position =
+        scope.decode_cursor(cursor).or_else(|_| CursorScope::AnyListing.decode_cursor(cursor))?;
+    let token = position.try_get_u64().map_err(|_| scope.invalid_cursor_error())?;
+    Ok(RecordKey::new(token, bucket, position))
+}
+
+/// The cursors of one bucket, for a client that lists ranges of it in parallel or knows its keys already.
+#[derive(Clone, Copy, Debug)]
+pub struct ListingCursors {
+    seed: u32,
+    bucket: BucketId,
+    is_sorted: bool,
+}
+
+impl ListingCursors {
+    /// `seed` is the ring's. Returns `None` if the settings lack the bucket's id.
+    pub fn new(seed: u32, bucket: &BucketInfo) -> Option<Self> {
+        Some(Self { seed, bucket: BucketId(bucket.id?), is_sorted: bucket.sorted })
+    }
+
+    /// Returns the cursor before the first key of a ring token.
+    pub fn before_token(self, token: u64) -> Bytes {
+        encode_listing_cursor(self.seed, &RecordKey::new(token, self.bucket, Bytes::new()))
+    }
+
+    /// Returns the cursor after a key, whose ring token is `token`.
+    pub fn after_key(self, token: u64, Name { key, sort }: &Name) -> Bytes {
+        let stored = if self.is_sorted { encode_key_and_sort(key, sort) } else { key.clone() };
+        encode_listing_cursor(self.seed, &RecordKey::new(token, self.bucket, stored))
+    }
+
+    /// Returns the ring token at which a trusted cursor stands, or zero for an empty cursor.
+    pub fn token(cursor: &Bytes) -> u64 {
+        unverified_cursor_position(cursor).try_get_u64().unwrap_or(0)
+    }
 }
 
 #[cfg(test)]
