@@ -82,7 +82,7 @@ impl VerifyTotals {
             ));
         }
         for node in &self.unlistable_nodes {
-            lines.push(format!("{node} has a corrupt block, so some keys cannot be listed"));
+            lines.push(format!("{node} has lost records, so some keys cannot be listed"));
         }
         if !self.unlistable_nodes.is_empty() {
             let next = "next   quorate cluster status, which says what the repair waits for";

@@ -119,7 +119,7 @@ pub(crate) fn report_event(
             tracing::info!(%epoch, step = phase.as_str(), "the ring has changed");
         }
         Event::RingFork { epoch } => {
-            tracing::error!(%epoch, "two different rings have the same epoch");
+            tracing::error!(%epoch, "ignoring a ring that continues another history");
         }
         Event::RingForced { note } => {
             tracing::error!(note, "the ring was changed without a majority");
