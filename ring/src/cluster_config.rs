@@ -209,8 +209,8 @@ impl ClusterConfig {
         })
     }
 
-    /// True if both configurations certainly belong to one attempt at a ring change. False for a stored change
-    /// that release 0.5.0 began, because it gave every attempt the epoch after that of the old ring.
+    /// True if both configurations certainly belong to one attempt at a ring change. False for a stored
+    /// change that release 0.5.0 began, because it gave every attempt the epoch after that of the old ring.
     #[must_use]
     pub fn is_same_ring_change(&self, other: &Self) -> bool {
         let has_own_epoch = |old: &Ring| old.epoch.get() + 1 < self.ring.epoch.get();

@@ -39,7 +39,7 @@ use crate::{
     disk::{
         bad_sectors::BadSectors,
         deleted_wal_detector::numbered_files,
-        engine_adapter::{EngineReadView as _, ReadError, read_commit_number},
+        engine_adapter::{ReadError, read_commit_number},
         key_layout::LAST_COMMIT_NUMBER_KEY,
         lifecycle::{EngineOpenError, OpenedEngine},
     },

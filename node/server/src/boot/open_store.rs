@@ -20,7 +20,8 @@ use crate::{
 pub(super) const ABANDON_STORE_MARKER_FILE: &str = "engine/ABANDON";
 
 /// Opens the store. Fails if it is too old, belongs to another member or cluster, or needs more shards. A
-/// corrupt store is replaced only if `options` allow that. Cancelling `stop` ends the wait of an [`old_cluster`].
+/// corrupt store is replaced only if `options` allow that.
+/// Cancelling `stop` ends the wait of an [`old_cluster`].
 pub(super) fn open(
     config: &NodeConfig,
     joiner: &Joiner,

@@ -389,7 +389,7 @@ impl Joiner {
     /// the node if they belong to a cluster with another one.
     pub(crate) async fn check_initial_members(self: Arc<Self>, host: Arc<Host>) {
         let count = self.seed_addresses.len();
-        let (this, host, first_refusal) = (&self, &host, &Once::new());
+        let (this, host, first_rejection) = (&self, &host, &Once::new());
         let ask = |(at, pause): (usize, Duration)| async move {
             sleep(pause).await;
             if !host.awaits_initial_members() {
@@ -402,7 +402,8 @@ impl Joiner {
             let (address, status) = (&this.seed_addresses[at], JoinerStatusReport::default());
             let response = this.request_join(&host.credentials(), address, status).await;
             if let Err(JoinError::OldCluster(error)) = &response {
-                first_refusal.call_once(|| tracing::error!("this node cannot serve yet: {error}"));
+                first_rejection
+                    .call_once(|| tracing::error!("this node cannot serve yet: {error}"));
             }
             response.is_ok_and(|(from, response)| {
                 host.check_expiry_and_revocation(&from.certificate).is_ok()
