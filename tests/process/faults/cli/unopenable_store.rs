@@ -138,6 +138,9 @@ fn only_replica_is_kept_until_abandoned_and_can_be_salvaged(engine: &str) {
     fill(&dev, "single");
     break_store(&dev, 1, engine);
     abandon_store(&dev, start_blocked(&dev, "has no other replica"));
+    wait_for_condition(&dev, "data_loss");
+    assert_eq!(dev.run(&["verify"]).exit, 1);
+    dev.ok(&words("accept-loss n1 --yes"));
     wait_until_rebuilt(&dev);
     assert!(verify_and_count(&dev, "single") < KEYS);
     dev.ok(&words(SALVAGE_COMMAND));
