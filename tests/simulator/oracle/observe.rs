@@ -141,12 +141,8 @@ impl World {
                 false
             }
             NodeEvent::DirectoryFenced { .. } => self.check_fenced(node),
-            // A rejoining node must have no records to quarantine, because it handed them all off when it
-            // left the ring. The exceptions are nodes that were restored from a backup, or removed as dead.
             NodeEvent::Quarantined { records: 1.., why }
-                if *why == QuarantineReason::OutOfRing
-                    && !self.stale_dirs.contains(&node)
-                    && !self.rings.newest().removed.contains(&self.processes[node].id) =>
+                if *why == QuarantineReason::OutOfRing && !self.may_return_with_records(node) =>
             {
                 self.fail_on_event("handover (P1, W7)", event)
             }
@@ -545,6 +541,13 @@ impl World {
         } else {
             reply.primaries
         }
+    }
+
+    /// A node has handed all its records off when it left the ring, unless it was restored from a backup, or
+    /// removed as dead.
+    fn may_return_with_records(&self, node: usize) -> bool {
+        self.stale_dirs.contains(&node)
+            || self.rings.newest().removed.contains(&self.processes[node].id)
     }
 
     fn check_ack(&mut self, node: usize, index: OpIndex, reply: &WriteReply) -> CheckResult {
