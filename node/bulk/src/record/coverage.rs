@@ -156,18 +156,18 @@ mod tests {
 
     #[test]
     fn quorums_miss_writes_if_a_node_has_or_may_have_hints() {
-        let none = HintsReport::default();
+        let empty = HintsReport::default();
         let kept = vec![HintStatus { count: 1, ..HintStatus::default() }];
-        let holder = HintsReport { kept, ..none.clone() };
-        let starting = HintsReport { reasons: vec![String::new()], ..none.clone() };
+        let holder = HintsReport { kept, ..empty.clone() };
+        let starting = HintsReport { reasons: vec![String::new()], ..empty.clone() };
         let down = HintsReport { silent: vec!["n1".to_owned()], ..starting.clone() };
         let misses = |mode, count, hints: &HintsReport| {
-            let node = |number| NodeStatus { name: format!("n{number}"), ..NodeStatus::default() };
+            let row = |number| NodeStatus { name: format!("n{number}"), ..NodeStatus::default() };
             let bucket = BucketInfo { n: 3, mode, ..BucketInfo::default() };
-            where_quorums_miss_writes(&Vec::from_iter((1..=count).map(node)), hints, &bucket)
+            where_quorums_miss_writes(&Vec::from_iter((1..=count).map(row)), hints, &bucket)
                 .is_some()
         };
-        assert!(!misses(Mode::Lww, 4, &none));
+        assert!(!misses(Mode::Lww, 4, &empty));
         assert!([&holder, &starting, &down].iter().all(|hints| misses(Mode::Lww, 4, hints)));
         assert!(!misses(Mode::Lww, 3, &down), "three nodes have no fallbacks");
         assert!(!misses(Mode::Strong, 4, &holder));

@@ -141,9 +141,9 @@ impl DerivedTable for IndexBuildState {
         if !write.new.may_lack_writes() {
             let mut obsolete: BTreeSet<Bytes> = old.difference(&new).cloned().collect();
             for index in indexes.iter() {
-                let marker = secondary_index::unindexed_marker(index.id, write.key);
-                if old.contains(&marker) || new.contains(&marker) {
-                    let marked = prior.clone().filter(|_| old.contains(&marker));
+                let entry = secondary_index::unindexed_marker(index.id, write.key);
+                if old.contains(&entry) || new.contains(&entry) {
+                    let marked = prior.clone().filter(|_| old.contains(&entry));
                     follow_terms_of_marked_record(
                         index,
                         write.key,
