@@ -1,6 +1,7 @@
 //! Folds what is reported for each member of the ring into whole nodes, which is what operators see.
 //!
-//! If nodes have one shard, nothing here changes anything.
+//! If nodes have one shard, nothing here changes anything. Each fold names all fields of its rows, without
+//! `..`, so that a new field cannot silently show the first shard's value.
 
 mod merge;
 mod status;
@@ -30,18 +31,32 @@ impl RingPlan {
         self.nodes.iter_mut().for_each(|row| rename_to_node(&mut row.name));
         let sum = |a: Option<u64>, b| Some(a?.saturating_add(b?));
         let add = |node: &mut PlanNode, shard: PlanNode| {
+            let PlanNode {
+                name: _,
+                site: _,
+                zone,
+                weight_before,
+                weight_after,
+                before,
+                after,
+                moves_in,
+                moves_out,
+                bytes_before,
+                bytes_after,
+                bytes_in,
+            } = shard;
             // Only the shards in the new ring have the node's new zone.
-            if shard.weight_after.is_some() {
-                (node.weight_after, node.zone) = (shard.weight_after, shard.zone);
+            if weight_after.is_some() {
+                (node.weight_after, node.zone) = (weight_after, zone);
             }
-            node.weight_before = node.weight_before.or(shard.weight_before);
-            node.before += shard.before;
-            node.after += shard.after;
-            node.moves_in += shard.moves_in;
-            node.moves_out += shard.moves_out;
-            node.bytes_before = sum(node.bytes_before, shard.bytes_before);
-            node.bytes_after = sum(node.bytes_after, shard.bytes_after);
-            node.bytes_in = sum(node.bytes_in, shard.bytes_in);
+            node.weight_before = node.weight_before.or(weight_before);
+            node.before += before;
+            node.after += after;
+            node.moves_in += moves_in;
+            node.moves_out += moves_out;
+            node.bytes_before = sum(node.bytes_before, bytes_before);
+            node.bytes_after = sum(node.bytes_after, bytes_after);
+            node.bytes_in = sum(node.bytes_in, bytes_in);
         };
         Self { nodes: merge_rows(self.nodes, |row| row.name.clone(), add), ..self }
     }
@@ -63,16 +78,29 @@ impl RingStatus {
             row.unreachable_source.iter_mut().for_each(rename_to_node);
         }
         let add = |node: &mut TransferRow, shard: TransferRow| {
-            node.up |= shard.up;
-            node.adopted &= shard.adopted;
-            node.clean &= shard.clean;
-            node.done = node.done.saturating_add(shard.done);
-            node.total = node.total.saturating_add(shard.total);
-            node.bytes = node.bytes.saturating_add(shard.bytes);
-            node.progress = merge_progress(node.progress, shard.progress);
-            node.obstacle = node.obstacle.or(shard.obstacle);
-            node.unreachable_source = node.unreachable_source.take().or(shard.unreachable_source);
-            node.waits_for = node.waits_for.take().or(shard.waits_for);
+            let TransferRow {
+                node: _,
+                up,
+                adopted,
+                done,
+                total,
+                bytes,
+                clean,
+                progress,
+                obstacle,
+                unreachable_source,
+                waits_for,
+            } = shard;
+            node.up |= up;
+            node.adopted &= adopted;
+            node.clean &= clean;
+            node.done = node.done.saturating_add(done);
+            node.total = node.total.saturating_add(total);
+            node.bytes = node.bytes.saturating_add(bytes);
+            node.progress = merge_progress(node.progress, progress);
+            node.obstacle = node.obstacle.or(obstacle);
+            node.unreachable_source = node.unreachable_source.take().or(unreachable_source);
+            node.waits_for = node.waits_for.take().or(waits_for);
         };
         let mut transfers = merge_rows(self.transfers, |row| row.node.clone(), add);
         for row in transfers.iter_mut().filter(|row| row.up) {

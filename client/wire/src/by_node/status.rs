@@ -17,6 +17,7 @@ use quorate_ring::{Ring, Shard};
 
 use super::merge::{merge_progress, merge_rows, node_of, rename_to_node};
 use crate::{
+    IndexBuild, NodeCondition, NodeJob, SiteLag,
     health::ConditionKind,
     job_progress::JobProgress,
     response::{ClusterStatus, NodeState, NodeStatus},
@@ -52,13 +53,11 @@ impl Deref for NodeReport {
 
 impl NodeReport {
     fn new(shards: Vec<ShardReport>) -> Self {
-        let mut node = Self { total: shards[0].status.clone(), shards };
-        for further in node.shards[1..].iter().filter(|shard| shard.is_used) {
-            add_shard(&mut node.total, &further.status);
-        }
+        let used = shards[1..].iter().filter(|shard| shard.is_used).map(|it| it.status.clone());
+        let mut total = used.fold(shards[0].status.clone(), add_shard);
         // Quarantined records stay with a shard that has left the ring.
-        node.total.quarantine = node.shards.iter().map(|shard| shard.status.quarantine).sum();
-        node
+        total.quarantine = shards.iter().map(|shard| shard.status.quarantine).sum();
+        Self { total, shards }
     }
 
     /// Returns the shards that the ring uses, or is about to use.
@@ -178,73 +177,107 @@ impl ClusterReport {
     }
 }
 
-/// Adds a further shard to the total of its node. What all shards have in common, such as the zone and the
-/// certificate, stays as the first one has reported it.
-fn add_shard(total: &mut NodeStatus, shard: &NodeStatus) {
+/// Adds a further shard to the total of its node. Any shard, including the first, may not have responded.
+///
+/// This names every field, so that a new one does not compile until it has a rule.
+fn add_shard(node: NodeStatus, shard: NodeStatus) -> NodeStatus {
     // Further shards also join and leave when their number changes, while the node stays.
-    if !shard.state.is_alive() && total.state != NodeState::Down {
-        total.state = shard.state;
+    let is_worse = !shard.state.is_alive() && node.state != NodeState::Down;
+    let pairs = node.oldest_pair.into_iter().chain(shard.oldest_pair);
+    let blockers = node.gc_blocker.into_iter().chain(shard.gc_blocker);
+    let removed = node.removed_but_running.into_iter().chain(shard.removed_but_running);
+    NodeStatus {
+        // The member that has the node's name stands for it in the ring.
+        name: node.name,
+        id: node.id,
+        address: node.address,
+        site: node.site,
+        zone: node.zone,
+        weight: node.weight,
+        applicant: node.applicant,
+        // These belong to the process, so any shard that has responded knows them.
+        supported_version: node.supported_version.or(shard.supported_version),
+        certificate_expires: first_known(node.certificate_expires, shard.certificate_expires),
+        issuer: first_known(node.issuer, shard.issuer),
+        trusted_issuers: first_known(node.trusted_issuers, shard.trusted_issuers),
+        clock_offset_ms: node.clock_offset_ms.or(shard.clock_offset_ms),
+        is_observer: node.is_observer || shard.is_observer,
+        // Sums.
+        owned_millionths: node.owned_millionths + shard.owned_millionths,
+        hints_held: node.hints_held + shard.hints_held,
+        hints_owed: node.hints_owed + shard.hints_owed,
+        corrupt: node.corrupt + shard.corrupt,
+        repaired: node.repaired + shard.repaired,
+        gaps: node.gaps + shard.gaps,
+        behind_keys: node.behind_keys + shard.behind_keys,
+        disk_bytes: node.disk_bytes + shard.disk_bytes,
+        quarantine: node.quarantine + shard.quarantine,
+        // The worst of the shards.
+        state: if is_worse { shard.state } else { node.state },
+        version: shard.version.and(node.version),
+        directory_version: node.directory_version.max(shard.directory_version),
+        draining: node.draining || shard.draining,
+        rebuilding: node.rebuilding || shard.rebuilding,
+        lacks_cluster_time: node.lacks_cluster_time || shard.lacks_cluster_time,
+        epoch: node.epoch.min(shard.epoch),
+        uptime_seconds: node.uptime_seconds.min(shard.uptime_seconds),
+        disk_low: node.disk_low.into_iter().chain(shard.disk_low).min(),
+        scrubbed_seconds_ago: longest(node.scrubbed_seconds_ago, shard.scrubbed_seconds_ago),
+        oldest_pair: pairs.max_by_key(|(_, seconds)| *seconds),
+        gc_blocker: blockers.max_by_key(|blocker| blocker.seconds),
+        // Most stalls affect all shards alike.
+        stalls: first_known(node.stalls, shard.stalls),
+        // Everything that any shard reports.
+        engine: node.engine.into_iter().chain(shard.engine).reduce(add_engine),
+        hints_for: [node.hints_for, shard.hints_for].concat(),
+        unreachable: [node.unreachable, shard.unreachable].concat(),
+        unreachable_causes: [node.unreachable_causes, shard.unreachable_causes].concat(),
+        removed_but_running: merge_rows(removed, String::clone, |_, _| {}),
+        conditions: add_conditions(node.conditions, shard.conditions),
+        jobs: merge_rows(
+            node.jobs.into_iter().chain(shard.jobs),
+            |job| job.kind,
+            |sum, NodeJob { kind: _, progress }| add_progress(&mut sum.progress, progress),
+        ),
+        building: merge_rows(
+            node.building.into_iter().chain(shard.building),
+            |build| (build.bucket.clone(), build.index.clone()),
+            |sum, IndexBuild { bucket: _, index: _, progress }| {
+                add_progress(&mut sum.progress, progress);
+            },
+        ),
+        site_lags: merge_rows(
+            node.site_lags.into_iter().chain(shard.site_lags),
+            |lag| lag.site.clone(),
+            |sum, SiteLag { site: _, agreed_seconds_ago, behind_keys }| {
+                sum.behind_keys += behind_keys;
+                sum.agreed_seconds_ago = longest(sum.agreed_seconds_ago, agreed_seconds_ago);
+            },
+        ),
     }
-    if !shard.has_answered() {
-        total.version = None;
-    }
-    total.owned_millionths += shard.owned_millionths;
-    total.hints_held += shard.hints_held;
-    total.hints_owed += shard.hints_owed;
-    total.corrupt += shard.corrupt;
-    total.repaired += shard.repaired;
-    total.gaps += shard.gaps;
-    total.behind_keys += shard.behind_keys;
-    total.disk_bytes += shard.disk_bytes;
-    total.draining |= shard.draining;
-    total.rebuilding |= shard.rebuilding;
-    total.lacks_cluster_time |= shard.lacks_cluster_time;
-    total.epoch = total.epoch.min(shard.epoch);
-    total.uptime_seconds = total.uptime_seconds.min(shard.uptime_seconds);
-    total.disk_low = total.disk_low.or(shard.disk_low);
-    total.clock_offset_ms = total.clock_offset_ms.or(shard.clock_offset_ms);
-    total.scrubbed_seconds_ago = longest(total.scrubbed_seconds_ago, shard.scrubbed_seconds_ago);
-    let pairs = total.oldest_pair.iter().chain(&shard.oldest_pair);
-    total.oldest_pair = pairs.max_by_key(|(_, seconds)| seconds).cloned();
-    let blockers = total.gc_blocker.iter().chain(&shard.gc_blocker);
-    total.gc_blocker = blockers.max_by_key(|blocker| blocker.seconds).cloned();
-    total.hints_for.extend_from_slice(&shard.hints_for);
-    total.unreachable.extend_from_slice(&shard.unreachable);
-    total.unreachable_causes.extend_from_slice(&shard.unreachable_causes);
+}
 
-    // Most problems affect all shards alike, so the first shard that has one speaks for the node.
-    if total.stalls.is_empty() {
-        total.stalls.clone_from(&shard.stalls);
-    }
-    let mut conditions = shard.conditions.clone();
-    conditions.retain(|new| {
-        use ConditionKind::{LeftRing, NotAdmitted, Removed};
-        !matches!(new.kind, LeftRing | NotAdmitted | Removed)
-            && total
-                .conditions
-                .iter()
-                .all(|old| (old.kind, old.critical) != (new.kind, new.critical))
+fn first_known<T: Default + PartialEq>(a: T, b: T) -> T {
+    if a == T::default() { b } else { a }
+}
+
+/// A new shard gets the default engine, whichever the older ones have.
+fn add_engine(all: String, engine: String) -> String {
+    if all.contains(&engine) { all } else { format!("{all}+{engine}") }
+}
+
+/// Keeps each condition that concerns the data of one shard. Of other kinds, the first speaks for the node.
+fn add_conditions(mut all: Vec<NodeCondition>, mut new: Vec<NodeCondition>) -> Vec<NodeCondition> {
+    use ConditionKind::{
+        CorruptionFound, DataLoss, LeftRing, NotAdmitted, Removed, StoreUnopenable,
+    };
+    new.retain(|new| {
+        let is_news = all.iter().all(|old| (old.kind, old.critical) != (new.kind, new.critical));
+        matches!(new.kind, StoreUnopenable | CorruptionFound | DataLoss)
+            || (is_news && !matches!(new.kind, LeftRing | NotAdmitted | Removed))
     });
-    total.conditions.extend(conditions);
-
-    total.jobs = merge_rows(
-        total.jobs.iter().chain(&shard.jobs).copied(),
-        |job| job.kind,
-        |sum, next| add_progress(&mut sum.progress, next.progress),
-    );
-    total.building = merge_rows(
-        total.building.iter().chain(&shard.building).cloned(),
-        |build| (build.bucket.clone(), build.index.clone()),
-        |sum, next| add_progress(&mut sum.progress, next.progress),
-    );
-    total.site_lags = merge_rows(
-        total.site_lags.iter().chain(&shard.site_lags).cloned(),
-        |lag| lag.site.clone(),
-        |sum, next| {
-            sum.behind_keys += next.behind_keys;
-            sum.agreed_seconds_ago = longest(sum.agreed_seconds_ago, next.agreed_seconds_ago);
-        },
-    );
+    all.extend(new);
+    all
 }
 
 fn add_progress(sum: &mut JobProgress, next: JobProgress) {

@@ -3,7 +3,7 @@
 use quorate_ring::{Member, PartitionCount, ShardCount};
 
 use super::*;
-use crate::{JobKind, NodeCondition, NodeJob};
+use crate::JobKind;
 
 /// Returns a healthy cluster of the nodes `n1`, `n2` and so on.
 fn sharded_cluster(nodes: u8, shards: u8) -> (ClusterStatus, Ring) {
@@ -100,6 +100,27 @@ fn node_has_the_worst_state_of_its_shards() {
     let report = ClusterReport::new(status, Some(&ring));
     assert_eq!(summary(&report.nodes), ["n1 down 1", "n2 down 0", "n3 up 2"]);
     assert!(!report.nodes[0].has_answered());
+}
+
+#[test]
+fn node_without_its_first_shard_is_described_by_the_others() {
+    let (mut status, ring) = sharded_cluster(3, 4);
+    for name in ["n1", "n1/1"] {
+        stop(&mut status, name);
+        let unopenable = NodeCondition::critical(ConditionKind::StoreUnopenable, name.to_owned());
+        row(&mut status, name).conditions.push(unopenable);
+    }
+    for (name, engine) in [("n1/2", "fjall"), ("n1/3", "rocksdb")] {
+        let shard = row(&mut status, name);
+        (shard.engine, shard.issuer) = (Some(engine.to_owned()), "ca".to_owned());
+        (shard.certificate_expires, shard.is_observer) = (7, name == "n1/2");
+        shard.removed_but_running = vec!["n9".to_owned()];
+    }
+    let node = &ClusterReport::new(status, Some(&ring)).nodes[0];
+    assert_eq!((&*node.issuer, node.certificate_expires, node.is_observer), ("ca", 7, true));
+    assert_eq!(node.engine_name(), "fjall+rocksdb");
+    assert_eq!(node.removed_but_running, ["n9"]);
+    assert!(node.conditions.iter().map(|found| &found.message).eq(["n1", "n1/1"]));
 }
 
 #[test]
