@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_sim::{Options, clients::history::OpIndex, test_cluster::TestCluster};
-use quorate_wire::{Condition, ErrorCode};
+use quorate_wire::{Condition, ErrorCode, Request};
 
 const KEY: u32 = 0;
 
@@ -77,20 +77,44 @@ fn write_rejected_as_overloaded_is_not_applied() {
     cluster.finish();
 }
 
-/// A write with a zero timeout gets a response, which must not report "not applied" if it was applied.
+/// However short its timeout, a write gets a response. If that is a success, a quorum read returns the
+/// write. If it says "not applied", no node ever stores the write.
 #[test]
 fn zero_timeout_write_reports_correct_outcome() {
-    let mut options = Options::fault_free(47);
-    options.workload.timeout = std::time::Duration::ZERO;
-    let mut cluster = TestCluster::with_options(options);
-    let a = cluster.owner(KEY, 0);
-    let (op, response) = cluster.put(a, KEY, None);
-    cluster.wait(5_000);
-    let written = cluster.world.record(a, KEY).is_some();
-    match response.code() {
-        None | Some(ErrorCode::UnknownOutcome) => {}
-        Some(_) => assert!(!written, "{op:?} was reported as not applied"),
+    let mut cluster = TestCluster::new(47);
+    let mut codes = Vec::new();
+    for (key, timeout_ms) in (0..).zip([0, 1, 2, 4, 8, 16, 1_000]) {
+        let a = cluster.owner(key, 0);
+        let op = cluster.prepare_write(key, false, None, Condition::None);
+        // Only the node's timeout is short. The client waits as long as usual, so it sees the response.
+        let world = &mut cluster.world;
+        let mut attempt = world.workload.write(0, op, &mut world.history);
+        let Request::Put(write) = &mut attempt.request else { panic!("{attempt:?} is not a put") };
+        write.timeout_ms = timeout_ms;
+        attempt.target = a;
+        let serial = attempt.serial;
+        world.send_request(attempt);
+        let response = cluster.await_result(serial);
+        match response.code() {
+            None => {
+                assert_eq!(response.ops(), [op], "{timeout_ms} ms");
+                assert_eq!(
+                    cluster.get(cluster.owner(key, 2), key, 2).ops(),
+                    [op],
+                    "{timeout_ms} ms"
+                );
+            }
+            Some(ErrorCode::UnknownOutcome) => {}
+            Some(code) => {
+                cluster.wait(5_000);
+                let is_stored = (0..5).any(|node| cluster.world.record(node, key).is_some());
+                assert!(!is_stored, "{timeout_ms} ms: {code:?} means that nothing was applied");
+            }
+        }
+        codes.push(response.code());
     }
+    assert!(matches!(codes[..], [Some(_), .., None]), "only the long timeout suffices: {codes:?}");
+    cluster.finish();
 }
 
 /// A node is paused while a write is in flight to it. Another node executes the write, and a client
