@@ -1,7 +1,6 @@
 //! Format gates: each gate disables a new wire or disk format until the cluster version supports it.
 //!
-//! Every gate is a constant in this file. `node/docs/internals/architecture.md` explains how to add and
-//! delete one.
+//! Every gate is a constant in this file. `.github/CONTRIBUTING.md` explains how to add and delete one.
 
 use quorate_ring::ClusterVersion;
 use quorate_wire::{ErrorBody, ErrorCode};
