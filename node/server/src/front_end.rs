@@ -15,8 +15,7 @@ pub use crate::{
     },
     config::{MultiKeyTransactionPolicy, PipelineOrdering, REDIS_DATABASES, files::FrontendTls},
     host::{
-        Host,
-        process::Process,
+        Host, Process,
         service_status::{LifecycleStage, ServiceStatus},
         submit_request::PendingResponse,
     },

@@ -35,17 +35,17 @@ pub(super) mod submit_request;
 mod user_quotas;
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     mem,
     path::PathBuf,
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc, Mutex, MutexGuard, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_client::tls::{Alpn, Credentials, TlsError};
 use quorate_core::node::Node;
 use quorate_gossip::Instant;
@@ -59,22 +59,21 @@ use quorate_runtime::{
         observability_event::Event,
         request_tracking::timeline::Timeline,
     },
-    message::{Message, Principal, TrafficClass},
+    message::{ClientProtocol, Message, Principal, TrafficClass},
 };
-use quorate_wire::{Hello, Request, Response};
+use quorate_wire::{CredentialId, Hello, Request, Response};
 use tokio::{
     sync::{Notify, mpsc, oneshot, watch},
     time::sleep_until,
 };
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{
     outgoing_frames::OutgoingFrames,
     pending_requests::{PendingRequest, PendingRequests, ResponseRecipient},
-    process::Process,
 };
 use crate::{
-    access::{ConnectionRegistry, bearer_token::TokenVerifier},
+    access::{ConnectionRegistry, bearer_token::TokenVerifier, cluster_key::KeyFile},
     config::error::ServeError,
     disk::{
         corruption_leftovers::{CorruptionEvidence, add_to_corrupt_record_count},
@@ -92,7 +91,7 @@ use crate::{
     observe::{
         event_log::report_event,
         metrics::{Metrics, buckets::SeriesByBucket},
-        recent_events::IdToNameLookup,
+        recent_events::{IdToNameLookup, RecentEvents},
         traces::Tracer,
     },
     os::{clock::Clock, postponable_timer::reschedule},
@@ -102,6 +101,36 @@ use crate::{
 const COMMIT_RESULTS_PER_CALL_MAX: usize = 16;
 /// The maximum number of groups of disk reads that are passed to the node's state machine in one call.
 const READ_RESULT_BATCHES_PER_CALL_MAX: usize = 64;
+
+/// A running node: its shards, and what they share.
+pub struct Process {
+    /// See [`PeerHello::process`](quorate_wire::PeerHello::process).
+    pub(crate) id: u64,
+    /// The name of the node.
+    pub name: String,
+    pub(crate) clock: Clock,
+    /// A place for each configured shard, in order.
+    hosts: Box<[ArcSwapOption<Host>]>,
+    /// The certificates that new connections use.
+    pub(crate) credentials: ArcSwap<Credentials>,
+    /// The names of the CAs that this process has trusted, and no longer does.
+    retired_cas: ArcSwap<BTreeSet<String>>,
+    pub(crate) keys: ArcSwap<KeyFile>,
+    /// The setting `revoked_tokens`.
+    pub(crate) revoked_tokens: ArcSwap<BTreeSet<CredentialId>>,
+    pub(crate) recent_events: RecentEvents,
+    broadcast_handler: redis_broadcast::BroadcastHandler,
+    client_addresses: Mutex<BTreeMap<ClientProtocol, Option<String>>>,
+    /// Notified when a node that was able to serve clients may have become unable to.
+    pub service_changed: Notify,
+    /// Cancelled when the node has to stop, for example because the store of one of its shards failed.
+    pub(crate) failed: CancellationToken,
+    pub(crate) eviction: OnceLock<split_brain::SelfEvictionReason>,
+    /// The tasks that run until the node stops.
+    pub tasks: TaskTracker,
+    /// Cancelled to end `tasks`.
+    pub ended: CancellationToken,
+}
 
 /// The node's state machine, with the store, peer links and clock that carry out its outputs.
 pub struct Host {

@@ -68,7 +68,7 @@ use crate::{
         plaintext_policy::{TLS_ADVICE, TLS_REQUIRED_MESSAGE, TransportSecurity},
     },
     config::files::FrontendTls,
-    host::{Host, process::Process},
+    host::{Host, Process},
     observe::traces,
 };
 

@@ -45,7 +45,7 @@ use super::{
 use crate::{
     access::ConnectionLimits,
     config::{MemberConfig, NodeConfig, error::ServeError, files::read_quic_endpoint_keys},
-    host::{initial_members::is_current_member, process::Process, split_brain::SplitBrainState},
+    host::{Process, initial_members::is_current_member, split_brain::SplitBrainState},
     memory::budget::{MemoryBudget, machine_or_cgroup_memory},
     os::{clock::Clock, process_stats, random::random, shard_threads::spawn_for_shard},
     quic::join::Joiner,

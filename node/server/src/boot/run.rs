@@ -44,7 +44,7 @@ use crate::{
     access::PortKind,
     config::{NodeConfig, build_info::UNOPTIMISED_WARNING, error::ServeError, files},
     front_end::{RedisPort, RedisSettings, StartRedis},
-    host::{memory_monitor::spawn_memory_monitor, process::Process},
+    host::{Process, memory_monitor::spawn_memory_monitor},
     http::{self, HttpFrontend},
     net::{advertised_address::ClientFacingAddress, frames::quic_close_code, listener},
     observe::{logging, traces},

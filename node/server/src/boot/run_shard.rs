@@ -30,10 +30,7 @@ use crate::{
         store_thread::{self, StoreJoinHandle, StoreThread},
         watchdog::Watchdog,
     },
-    host::{
-        DiskMonitor, Host, HostDependencies, PeerLinkFactory, health::HealthMonitor,
-        process::Process,
-    },
+    host::{DiskMonitor, Host, HostDependencies, PeerLinkFactory, Process, health::HealthMonitor},
     net::{
         advertised_address::ClientFacingAddress,
         buffer_pools::BufferPools,

@@ -10,7 +10,7 @@ use std::{
 use quorate_client::tls::Credentials;
 use quorate_wire::{CredentialId, CredentialUse};
 
-use super::{Host, process::Process};
+use super::{Host, Process};
 use crate::{
     access::{
         bearer_token::TokenVerifier,

@@ -7,7 +7,7 @@ use quorate_ring::{MemberId, Shard};
 use quorate_view::cluster_health::ClusterHealth;
 use quorate_wire::{NodeState, by_node::ClusterReport};
 
-use super::{Host, process::Process};
+use super::{Host, Process};
 use crate::{
     observe::metrics::{
         ClusterGaugeSnapshot, GaugeSnapshot, health::health_metrics_text,

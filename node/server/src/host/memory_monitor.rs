@@ -12,7 +12,7 @@ use std::{
 
 use mimalloc::sys::{mi_option_arena_purge_min_size, mi_option_purge_delay};
 
-use super::process::Process;
+use super::Process;
 use crate::os::process_stats::resident_memory;
 
 /// The assumed maximum growth rate of the process, which determines the pause between two checks.

@@ -9,7 +9,6 @@
 //! node, that is the *lead*: the running shard with the lowest number.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::{
         Arc, Mutex, OnceLock,
@@ -18,54 +17,20 @@ use std::{
 };
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use quorate_client::tls::Credentials;
 use quorate_ring::{ClusterConfig, MemberId, Phase, Ring, Shard, ShardCount, Token};
 use quorate_runtime::message::ClientProtocol;
-use quorate_wire::{CredentialId, NodeCondition, Request};
+use quorate_wire::{NodeCondition, Request};
 use tokio::{net::TcpStream, runtime::Handle, sync::Notify};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{Host, redis_broadcast::BroadcastHandler, split_brain::SelfEvictionReason};
+use super::{Host, Process};
 use crate::{
-    access::{
-        PortKind,
-        cluster_key::{KeyFile, read_key_file},
-    },
+    access::{PortKind, cluster_key::read_key_file},
     config::{NodeConfig, error::ServeError, files::read_credentials},
     memory::budget::MemoryBudget,
     observe::{audit, recent_events::RecentEvents},
     os::{clock::Clock, random::random},
 };
-
-/// A running node.
-pub struct Process {
-    /// See [`PeerHello::process`](quorate_wire::PeerHello::process).
-    pub(crate) id: u64,
-    /// The name of the node.
-    pub name: String,
-    pub(crate) clock: Clock,
-    /// A place for each configured shard, in order.
-    hosts: Box<[ArcSwapOption<Host>]>,
-    /// The certificates that new connections use.
-    pub(crate) credentials: ArcSwap<Credentials>,
-    /// The names of the CAs that this process has trusted, and no longer does.
-    pub(super) retired_cas: ArcSwap<BTreeSet<String>>,
-    pub(crate) keys: ArcSwap<KeyFile>,
-    /// The setting `revoked_tokens`.
-    pub(crate) revoked_tokens: ArcSwap<BTreeSet<CredentialId>>,
-    pub(crate) recent_events: RecentEvents,
-    pub(super) broadcast_handler: BroadcastHandler,
-    client_addresses: Mutex<BTreeMap<ClientProtocol, Option<String>>>,
-    /// Notified when a node that was able to serve clients may have become unable to.
-    pub service_changed: Notify,
-    /// Cancelled when the node has to stop, for example because the store of one of its shards failed.
-    pub(crate) failed: CancellationToken,
-    pub(crate) eviction: OnceLock<SelfEvictionReason>,
-    /// The tasks that run until the node stops.
-    pub tasks: TaskTracker,
-    /// Cancelled to end `tasks`.
-    pub ended: CancellationToken,
-}
 
 impl Process {
     /// Reads the node's certificates and keys. The process has no shard yet.
@@ -80,7 +45,7 @@ impl Process {
             keys: ArcSwap::from_pointee(read_key_file(&config.tls.cluster_key)?),
             revoked_tokens: ArcSwap::default(),
             recent_events: RecentEvents::new(u64::from_le_bytes(random()?)),
-            broadcast_handler: BroadcastHandler::new(),
+            broadcast_handler: OnceLock::new(),
             client_addresses: Mutex::default(),
             service_changed: Notify::new(),
             failed: CancellationToken::new(),

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorate_ring::{MemberId, Shard};
 use quorate_runtime::message::{Message, TrafficClass};
 
-use super::{Host, process::Process};
+use super::{Host, Process};
 use crate::net::peer_link::Link;
 
 /// How long a publisher waits for space in the send queue of a slow peer.

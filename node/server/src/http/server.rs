@@ -45,7 +45,7 @@ use super::{
 use crate::{
     access::{ConnectionHandle, PortKind, plaintext_policy::TransportSecurity},
     config::files::FrontendTls,
-    host::{Host, process::Process},
+    host::{Host, Process},
     memory::pool::FairSemaphore,
     net::listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_BYTE, accept},
 };
