@@ -84,7 +84,7 @@ impl Reloader {
         // All shards must keep accepting the same causal contexts.
         keys.secret = process.keys.load().secret;
         let public = FrontendTls::read(&config)?;
-        let running = self.shards.lock_running();
+        let running = self.shards.running.blocking_lock();
         let Some(any) = running.first() else {
             return Ok(());
         };

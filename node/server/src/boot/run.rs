@@ -11,10 +11,9 @@
 //! any task, or the failure of any open store, ends the process.
 
 use std::{
-    collections::BTreeMap,
     mem,
     net::{TcpListener, UdpSocket},
-    sync::{Arc, Mutex},
+    sync::Arc,
     thread,
     time::Duration,
 };
@@ -25,9 +24,9 @@ use quorate_ring::Shard;
 use quorate_runtime::message::ClientProtocol;
 use quorate_view::text_formats;
 use tokio::{
-    runtime::{Builder, Handle, Runtime},
+    runtime::{Builder, Runtime},
     signal::unix::{Signal, SignalKind, signal},
-    sync::watch,
+    sync::{Mutex, watch},
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -36,7 +35,7 @@ use super::{
     dns_cache,
     open_node::{self, BootedShard},
     reload_credentials::{self, Reloader},
-    run_shard::{RunningShard, ShardRunner},
+    run_shard::{RunningShard, ShardPlaces, ShardRunner},
     split_brain_recovery,
     waiting_shards::WaitingShards,
 };
@@ -308,7 +307,7 @@ impl Server<'_> {
         self,
         booted: Vec<BootedShard>,
         mut waiting: WaitingShards,
-        places: BTreeMap<Shard, (Handle, UdpSocket)>,
+        mut places: ShardPlaces,
         (http, redis): (TcpListener, Option<TcpListener>),
         hangup: Option<Signal>,
     ) -> Result<ExitReason, ServeError> {
@@ -322,14 +321,11 @@ impl Server<'_> {
             tls: watch::Sender::new(files::FrontendTls::read(config)?),
             http: client_address(&http)?,
             redis: redis.as_ref().map(client_address).transpose()?,
-            unstarted: Mutex::new(places),
             running: Mutex::default(),
         });
         process
             .set_revoked_tokens(reload_credentials::parse_credential_ids(&config.revoked_tokens));
-        for shard in booted {
-            Box::pin(runner.start(shard)).await?;
-        }
+        Box::pin(runner.start(booted, &mut places)).await?;
         let http_tasks = HttpTasks::default();
         self.spawn_front_ends(http, redis, &runner, &http_tasks)?;
         if self.mode == StandaloneOrEmbedded::Standalone {
@@ -351,12 +347,13 @@ impl Server<'_> {
             shards = Some(config.shards).filter(|shards| *shards > 1),
             "serving"
         );
-        let started = Box::pin(runner.start_waiting(&mut waiting, &self.stop.gracefully)).await;
+        let started =
+            Box::pin(runner.start_waiting(&mut waiting, &mut places, &self.stop.gracefully)).await;
         if started.is_err() {
             process.failed.cancel();
         }
         let (reason, deadline) = await_stop_and_drain(process, self.stop).await;
-        let shards = mem::take(&mut *runner.lock_running());
+        let shards = mem::take(&mut *runner.running.lock().await);
         let eviction = process.eviction.get().cloned();
         let evicted =
             eviction.map(|why| split_brain_recovery::persist_self_eviction_reason(config, why));

@@ -1,12 +1,6 @@
 //! Starts the threads and the tasks of one shard.
 
-use std::{
-    collections::BTreeMap,
-    net::UdpSocket,
-    path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard},
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::UdpSocket, path::PathBuf, sync::Arc, time::Duration};
 
 use quinn::{Endpoint, Runtime as _};
 use quorate_client::tls::Credentials;
@@ -14,7 +8,7 @@ use quorate_ring::Shard;
 use quorate_wire::Hello;
 use tokio::{
     runtime::Handle,
-    sync::{Notify, mpsc, watch},
+    sync::{Mutex, Notify, mpsc, watch},
     task::{JoinHandle, spawn_blocking},
 };
 use tokio_util::sync::CancellationToken;
@@ -54,37 +48,42 @@ pub(super) struct ShardRunner {
     pub(super) tls: watch::Sender<FrontendTls>,
     pub(super) http: ClientFacingAddress,
     pub(super) redis: Option<ClientFacingAddress>,
-    /// The runtime and the socket of each shard that has not started.
-    pub(super) unstarted: Mutex<BTreeMap<Shard, (Handle, UdpSocket)>>,
+    /// No shard starts while this lock is held, so none misses a reload of the certificates.
     pub(super) running: Mutex<Vec<RunningShard>>,
 }
 
-impl ShardRunner {
-    /// No shard starts while this lock is held, so none misses a reload of the certificates.
-    pub(super) fn lock_running(&self) -> MutexGuard<'_, Vec<RunningShard>> {
-        self.running.lock().expect("a panic ends the process")
-    }
+/// The runtime and the socket of each shard that has not started.
+pub(super) type ShardPlaces = BTreeMap<Shard, (Handle, UdpSocket)>;
 
-    /// Starts a shard on its own runtime.
-    pub(super) async fn start(self: &Arc<Self>, booted: BootedShard) -> Result<(), ServeError> {
-        let shard = booted.joiner.me.shard;
-        let place = self.unstarted.lock().expect("a panic ends the process").remove(&shard);
-        let (runtime, socket) = place.expect("a shard starts once");
-        let this = self.clone();
-        let started = runtime.spawn(async move {
-            let mut running = this.lock_running();
-            let components = ShardComponents::new(booted, socket, &this.process)?;
-            this.process.add_host(components.host.clone());
-            running.push(components.spawn_tasks(&this));
-            Ok(())
-        });
-        started.await.expect("a panic ends the process")
+impl ShardRunner {
+    /// Starts each shard on its own runtime. All are built before any of them dials the others.
+    pub(super) async fn start(
+        &self,
+        booted: Vec<BootedShard>,
+        places: &mut ShardPlaces,
+    ) -> Result<(), ServeError> {
+        let mut running = self.running.lock().await;
+        let mut built = Vec::new();
+        for shard in booted {
+            let place = places.remove(&shard.joiner.me.shard);
+            let (runtime, socket) = place.expect("a shard starts once");
+            let process = self.process.clone();
+            let task = runtime.spawn(async move { ShardComponents::new(shard, socket, &process) });
+            built.push((runtime, task.await.expect("a panic ends the process")?));
+        }
+        for (runtime, components) in built {
+            let _on_shard = runtime.enter();
+            self.process.add_host(components.host.clone());
+            running.push(components.spawn_tasks(self));
+        }
+        Ok(())
     }
 
     /// Starts each waiting shard as soon as it can, until the node fails or is told to `stop`.
     pub(super) async fn start_waiting(
-        self: &Arc<Self>,
+        &self,
         waiting: &mut WaitingShards,
+        places: &mut ShardPlaces,
         stop: &CancellationToken,
     ) -> Result<(), ServeError> {
         loop {
@@ -94,7 +93,7 @@ impl ShardRunner {
                 () = stop.cancelled() => return Ok(()),
                 Some(booted) = waiting.recv() => booted?,
             };
-            Box::pin(self.start(booted)).await?;
+            Box::pin(self.start(vec![booted], places)).await?;
         }
     }
 }
@@ -143,6 +142,7 @@ fn build_quic_endpoint(
 }
 
 impl ShardComponents {
+    /// Must be called on a thread of the shard's runtime.
     fn new(
         booted: BootedShard,
         socket: UdpSocket,
