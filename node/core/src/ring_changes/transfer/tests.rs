@@ -244,12 +244,7 @@ fn key_written_during_scan_is_not_assumed_absent() {
     let tracker = replica.track_writes_in_range(StoreRange::default());
     replica.range_trackers.on_range_scanned(&tracker, &StoreRange::default(), &[]);
     assert_eq!(
-        keys.map(|key| replica.range_trackers.is_certainly_absent(
-            &tracker,
-            &[],
-            &key,
-            &key.store_key()
-        )),
+        keys.map(|key| replica.is_certainly_absent(&tracker, &key, &key.store_key())),
         [true, false]
     );
 }
