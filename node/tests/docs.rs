@@ -25,7 +25,7 @@ const PROTOCOL_DOCS: &str = concat!(
     include_str!("../docs/internals/formats.md"),
 );
 const OPERATIONS_DOCS: &str = concat!(
-    include_str!("../docs/how-to/clocks.md"),
+    include_str!("../docs/recover.md"),
     include_str!("../docs/how-to/monitor.md"),
     include_str!("../docs/how-to/size.md"),
 );

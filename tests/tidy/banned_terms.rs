@@ -1,4 +1,4 @@
-//! Keeps out private words for which `node/docs/reference/glossary.md`, or the field, has a term.
+//! Keeps out private words for which the glossary in `node/docs/design.md`, or the field, has a term.
 
 use std::fs;
 

@@ -48,8 +48,10 @@ fn table_of_contents_lists_every_page() {
 }
 
 #[test]
-fn architecture_doc_mentions_only_existing_paths() {
-    let map = fs::read_to_string(root().join("node/docs/internals/architecture.md")).unwrap();
+fn maps_of_the_code_mention_only_existing_paths() {
+    let read = |path| fs::read_to_string(root().join(path)).unwrap();
+    let guide = read(".github/CONTRIBUTING.md");
+    let map = read("node/docs/design.md") + guide.split_once("## Extending the code").unwrap().1;
     let is_path = |word: &&str| word.contains('/') && !word.contains([' ', '\n']);
     let bases = ["", "node/model/src", "node/runtime/src", "node/dynamo/src", "node/core/src"]
         .map(|base| root().join(base));
