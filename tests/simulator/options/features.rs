@@ -143,9 +143,8 @@ impl Options {
 
     /// One run in five is an upgrade. One in five of those starts from the oldest data that opens.
     pub(super) fn with_upgrade(mut self) -> Self {
-        let mut rng = Rng::new(self.seed, 0x0c75);
-        self.upgrades = rng.chance(200_000);
-        if rng.chance(200_000) {
+        self.upgrades = Rng::new(self.seed, 0x0c75).chance(200_000);
+        if Rng::new(self.seed, 0x0c7d).chance(200_000) {
             self.upgrades_from = quorate_ring::ClusterVersion::new(3);
         }
         self
