@@ -24,7 +24,7 @@ use quorate_ring::Shard;
 use quorate_runtime::message::ClientProtocol;
 use quorate_view::text_formats;
 use tokio::{
-    runtime::{Builder, Runtime},
+    runtime::{Builder, Handle, Runtime},
     signal::unix::{Signal, SignalKind, signal},
     sync::{Mutex, watch},
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
@@ -35,7 +35,7 @@ use super::{
     dns_cache,
     open_node::{self, BootedShard},
     reload_credentials::{self, Reloader},
-    run_shard::{RunningShard, ShardPlaces, ShardRunner},
+    run_shard::{RunningShard, ShardRunner, bind_shard},
     split_brain_recovery,
     waiting_shards::WaitingShards,
 };
@@ -166,7 +166,10 @@ fn run(
     if config.shards > 1 && sockets.is_none() {
         // Only a check, before any shard is created. Ports that stay closed until the node is ready let
         // clients fail over immediately.
-        drop((Sockets::bind_sockets(config)?, bind_further_shards(config)?));
+        drop(Sockets::bind_sockets(config)?);
+        for shard in config.shard_count().iter().skip(1) {
+            bind_shard(&config.for_shard(shard))?;
+        }
     }
     dns_cache::restore_saved_addresses(&config.data_dir);
     let process = Arc::new(Process::new(config, clock)?);
@@ -184,15 +187,11 @@ fn run(
     let (booted, waiting) = booted.map_err(ServeError::reclassify_if_corrupt)?;
     let warn = |bound: &Sockets| host_limits::warn_of_small_udp_buffers(&bound.quic);
     let sockets = sockets.map_or_else(|| Sockets::bind_sockets(config).inspect(warn), Ok)?;
-    let further_sockets = bind_further_shards(config)?;
     let runtimes = config.shard_count().iter().map(|shard| build_runtime(config, shard));
     let runtimes = runtimes.collect::<Result<Vec<_>, _>>().map_err(ServeError::Start)?;
     let node = Server { config, start_redis, process: &process, stop, mode };
-    let handles = runtimes.iter().map(|runtime| runtime.handle().clone());
-    let places = handles.zip([sockets.quic].into_iter().chain(further_sockets));
-    let places = config.shard_count().iter().zip(places).collect();
-    let serve =
-        Box::pin(node.serve(booted, waiting, places, (sockets.http, sockets.redis), hangup));
+    let handles = runtimes.iter().map(|runtime| runtime.handle().clone()).collect();
+    let serve = Box::pin(node.serve(booted, waiting, handles, sockets, hangup));
     let reason = match &runtimes[..] {
         [only] => only.block_on(serve),
         _ => thread::scope(|scope| {
@@ -263,16 +262,6 @@ impl Sockets {
     }
 }
 
-/// Binds the QUIC ports of all shards but the first.
-fn bind_further_shards(config: &NodeConfig) -> Result<Vec<UdpSocket>, ServeError> {
-    let bind = |shard| {
-        let address = config.for_shard(shard).listen;
-        let socket = listener::parse_address(&address).and_then(transport::bind);
-        socket.map_err(|source| ServeError::BindShard { address, shards: config.shards, source })
-    };
-    config.shard_count().iter().skip(1).map(bind).collect()
-}
-
 /// The tasks of the HTTP port. They stop first, while the node can still produce their pending responses.
 #[derive(Default)]
 struct HttpTasks {
@@ -307,8 +296,8 @@ impl Server<'_> {
         self,
         booted: Vec<BootedShard>,
         mut waiting: WaitingShards,
-        mut places: ShardPlaces,
-        (http, redis): (TcpListener, Option<TcpListener>),
+        runtimes: Vec<Handle>,
+        Sockets { quic, http, redis }: Sockets,
         hangup: Option<Signal>,
     ) -> Result<ExitReason, ServeError> {
         let Self { config, process, .. } = self;
@@ -322,10 +311,11 @@ impl Server<'_> {
             http: client_address(&http)?,
             redis: redis.as_ref().map(client_address).transpose()?,
             running: Mutex::default(),
+            runtimes,
         });
         process
             .set_revoked_tokens(reload_credentials::parse_credential_ids(&config.revoked_tokens));
-        Box::pin(runner.start(booted, &mut places)).await?;
+        Box::pin(runner.start(booted, Some(quic))).await?;
         let http_tasks = HttpTasks::default();
         self.spawn_front_ends(http, redis, &runner, &http_tasks)?;
         if self.mode == StandaloneOrEmbedded::Standalone {
@@ -347,8 +337,7 @@ impl Server<'_> {
             shards = Some(config.shards).filter(|shards| *shards > 1),
             "serving"
         );
-        let started =
-            Box::pin(runner.start_waiting(&mut waiting, &mut places, &self.stop.gracefully)).await;
+        let started = Box::pin(runner.start_waiting(&mut waiting, &self.stop.gracefully)).await;
         if started.is_err() {
             process.failed.cancel();
         }

@@ -1,9 +1,9 @@
 //! Starts the threads and the tasks of one shard.
 
-use std::{collections::BTreeMap, net::UdpSocket, path::PathBuf, sync::Arc, time::Duration};
+use std::{net::UdpSocket, path::PathBuf, sync::Arc, time::Duration};
 
 use quinn::{Endpoint, Runtime as _};
-use quorate_client::tls::Credentials;
+use quorate_client::{tls::Credentials, transport};
 use quorate_ring::Shard;
 use quorate_wire::Hello;
 use tokio::{
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     access::ConnectionRegistry,
-    config::{error::ServeError, files::FrontendTls},
+    config::{NodeConfig, error::ServeError, files::FrontendTls},
     disk::{
         reader_threads::{ReadResult, StoreReaderPools},
         store_thread::{self, StoreJoinHandle, StoreThread},
@@ -28,6 +28,7 @@ use crate::{
     net::{
         advertised_address::ClientFacingAddress,
         buffer_pools::BufferPools,
+        listener,
         peer_link::{DialPacer, Link},
     },
     observe::metrics::Metrics,
@@ -50,23 +51,34 @@ pub(super) struct ShardRunner {
     pub(super) redis: Option<ClientFacingAddress>,
     /// No shard starts while this lock is held, so none misses a reload of the certificates.
     pub(super) running: Mutex<Vec<RunningShard>>,
+    /// The runtime of each configured shard, in order.
+    pub(super) runtimes: Vec<Handle>,
 }
 
-/// The runtime and the socket of each shard that has not started.
-pub(super) type ShardPlaces = BTreeMap<Shard, (Handle, UdpSocket)>;
+/// Binds the QUIC port of the shard with these [settings](NodeConfig::for_shard).
+pub(super) fn bind_shard(config: &NodeConfig) -> Result<UdpSocket, ServeError> {
+    let (address, shards) = (config.listen.clone(), config.shards);
+    let socket = listener::parse_address(&address).and_then(transport::bind);
+    socket.map_err(|source| ServeError::BindShard { address, shards, source })
+}
 
 impl ShardRunner {
     /// Starts each shard on its own runtime. All are built before any of them dials the others.
+    ///
+    /// `first_socket` is the port of the first shard, if that is bound already. The port of a waiting shard
+    /// stays closed, so that clients fail over immediately.
     pub(super) async fn start(
         &self,
         booted: Vec<BootedShard>,
-        places: &mut ShardPlaces,
+        mut first_socket: Option<UdpSocket>,
     ) -> Result<(), ServeError> {
         let mut running = self.running.lock().await;
         let mut built = Vec::new();
         for shard in booted {
-            let place = places.remove(&shard.joiner.me.shard);
-            let (runtime, socket) = place.expect("a shard starts once");
+            let number = shard.joiner.me.shard;
+            let socket = first_socket.take().filter(|_| number == Shard::FIRST);
+            let socket = socket.map_or_else(|| bind_shard(&shard.config), Ok)?;
+            let runtime = &self.runtimes[usize::from(number.get())];
             let process = self.process.clone();
             let task = runtime.spawn(async move { ShardComponents::new(shard, socket, &process) });
             built.push((runtime, task.await.expect("a panic ends the process")?));
@@ -83,7 +95,6 @@ impl ShardRunner {
     pub(super) async fn start_waiting(
         &self,
         waiting: &mut WaitingShards,
-        places: &mut ShardPlaces,
         stop: &CancellationToken,
     ) -> Result<(), ServeError> {
         loop {
@@ -93,7 +104,7 @@ impl ShardRunner {
                 () = stop.cancelled() => return Ok(()),
                 Some(booted) = waiting.recv() => booted?,
             };
-            Box::pin(self.start(vec![booted], places)).await?;
+            Box::pin(self.start(vec![booted], None)).await?;
         }
     }
 }
