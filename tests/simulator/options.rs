@@ -21,11 +21,11 @@ use quorate_ring::{ClusterVersion, Phase};
 use quorate_runtime::cluster::buckets::DEFAULT_BUCKET;
 use xxhash_rust::xxh3::xxh3_64;
 
-pub(crate) use self::swarm_testing::OperationMix;
 pub use self::{
     data_dir_faults::DirFaults, data_types::DataOptions, shards::ShardOptions, sites::SiteOptions,
     swarm_testing::Focus,
 };
+pub(crate) use self::{shards::PROBE_BUCKETS, swarm_testing::OperationMix};
 use crate::world::rng::nanos;
 
 /// The classes of fault a run may contain.
@@ -398,8 +398,8 @@ impl Options {
     /// Draws the options of a seed.
     #[must_use]
     pub fn from_seed(seed: u64) -> Self {
-        if seed.is_multiple_of(2) { Self::mixed(seed) } else { Self::focused(seed) }
-            .with_random_shards()
+        let run = if seed.is_multiple_of(2) { Self::mixed(seed) } else { Self::focused(seed) };
+        if run.loses_shards() { run.with_shard_losses() } else { run.with_random_shards() }
     }
 
     /// Draws the options of a mixed run.
@@ -470,8 +470,11 @@ impl Options {
     /// the ring starts with fewer, or if a node loss may leave fewer.
     #[must_use]
     pub const fn may_skew_clock(&self, node: usize) -> bool {
-        let needs_time =
-            self.lww || self.workload.expiring > 0 || self.strong.clients > 0 || self.data.counters;
+        let needs_time = self.lww
+            || self.workload.expiring > 0
+            || self.strong.clients > 0
+            || self.data.counters
+            || self.loses_shards();
         let keeps_three = self.nodes >= 3 && (self.node_loss.is_none() || self.sites.is_on());
         !needs_time || (self.node_of(node) == 0 && keeps_three)
     }

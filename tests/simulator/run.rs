@@ -8,6 +8,7 @@
 pub mod disabled_faults;
 mod final_quarantine_check;
 pub(crate) mod final_scrub_check;
+mod final_shard_loss;
 mod final_writability_check;
 pub mod replay;
 pub mod shrink;
@@ -123,7 +124,10 @@ pub fn run(options: Options, print: bool) -> Report {
         world.record_check(result);
     }
     if world.violation.is_none() {
-        let result = world.check_revocations().and_then(|()| world.salvage_quarantines());
+        let result = world
+            .check_revocations()
+            .and_then(|()| world.lose_shards_on_several_nodes())
+            .and_then(|()| world.salvage_quarantines());
         world.record_check(result);
     }
     world.report(rounds)
@@ -156,7 +160,7 @@ impl World {
         self.forget_dead_spares();
         self.complete_upgrade()?;
         self.abandon_bulk_load()?;
-        self.wait_for_refills()?;
+        self.wait_for_refills(Self::accept_losses)?;
         self.write_final_tokens();
         let mut rounds = 0;
         loop {
@@ -308,6 +312,7 @@ impl World {
             process.disk.set_slow(false);
             process.disk.set_full(false);
             process.set_disk_low(false);
+            process.is_unopenable = false;
             if process.paused {
                 self.resume(node);
             }

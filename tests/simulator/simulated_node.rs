@@ -78,6 +78,7 @@ pub enum PlannedCrash {
 
 /// The simulated process of one node, with its clocks and its disk.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the faults are independent")]
 pub struct Process {
     /// The member's name.
     pub name: String,
@@ -99,6 +100,8 @@ pub struct Process {
     pub machine: Option<Box<Node>>,
     /// Whether the disk's free space is below the configured reserve.
     pub is_disk_low: bool,
+    /// Whether the store cannot be opened, so that the node starts without this shard.
+    pub(crate) is_unopenable: bool,
     /// Whether the process is paused.
     pub paused: bool,
     /// Whether the process is registered only within its site. Cached for use while `machine` is taken out.
@@ -131,6 +134,7 @@ impl Process {
             boot_count: 0,
             machine: None,
             is_disk_low: false,
+            is_unopenable: false,
             paused: false,
             is_site_only: false,
             backlog: VecDeque::new(),

@@ -129,6 +129,16 @@ impl World {
         self.corrupt_one_of(&replicas, node, &keys);
     }
 
+    /// Corrupts a random record or block on each disk that a fault of this node strikes.
+    pub(super) fn corrupt_shards(&mut self, node: usize) {
+        let replicas = ReplicaLocator::new(self.rings.newest());
+        for shard in self.struck_disks(node) {
+            let mut keys = self.record_keys_on(shard);
+            keys.retain(|key| replicas.writes_two_copies(key.bucket));
+            self.corrupt_one_of(&replicas, shard, &keys);
+        }
+    }
+
     /// In most runs with corruption, schedules the creation of expendable buckets and the loss of their
     /// blocks. Random faults alone seldom lead to a gap that no replica covers.
     pub(crate) fn plan_total_losses(&mut self) {
@@ -405,7 +415,7 @@ impl World {
         }
     }
 
-    pub(super) fn count_fault(&mut self, name: &'static str, applies: bool) {
+    pub(crate) fn count_fault(&mut self, name: &'static str, applies: bool) {
         *self.nemesis.counts.entry(name).or_default() += u64::from(applies);
     }
 }

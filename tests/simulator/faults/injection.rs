@@ -184,6 +184,7 @@ impl World {
                 self.corrupt_amid_partitions(key, duration);
             }
             Fault::LoseDisk(node) => self.lose_disk(node),
+            Fault::UnopenableStores(node, duration) => self.make_stores_unopenable(node, duration),
             Fault::LoseNode => self.lose_node(),
             Fault::Brownout(down, duration, requests) => self.brownout(down, duration, requests),
             Fault::Corruption(corruption) => self.apply_corruption(corruption),
@@ -275,6 +276,7 @@ impl World {
         match corruption {
             Corruption::AnyRecord => self.corrupt_any_record(),
             Corruption::AllCopies => self.step_total_losses(),
+            Corruption::Shards(node) => self.corrupt_shards(node),
             Corruption::AnyHint => self.corrupt_any_hint(),
             Corruption::BulkLoadedRecord => self.corrupt_bulk_loaded_record(),
             Corruption::BitRot(key) => {
@@ -298,7 +300,7 @@ impl World {
             }
             Corruption::Wipe(node, duration) => self.wipe(node, duration),
             Corruption::Restore(node, duration) => {
-                for shard in self.options.shards_of(node) {
+                for shard in self.disks_failing_with(node) {
                     self.back_up_or_restore(shard, duration);
                 }
             }
@@ -380,6 +382,16 @@ impl World {
     /// Returns whether the other members will recognise this image as an old state of the node's data
     /// directory.
     pub fn is_rollback_detectable(&self, node: usize, image: &DiskImage) -> bool {
+        self.is_rollback_detectable_without(node, image, &self.disks_failing_with(node))
+    }
+
+    /// Like [`Self::is_rollback_detectable`], if the `doomed` processes forget what they know.
+    pub(crate) fn is_rollback_detectable_without(
+        &self,
+        node: usize,
+        image: &DiskImage,
+        doomed: &[usize],
+    ) -> bool {
         let Some(old) = image.metadata_value(META_IDENTITY_KEY) else {
             return false;
         };
@@ -391,7 +403,9 @@ impl World {
         let knows = |other: &usize| {
             let disk = &self.processes[*other].disk;
             let incarnations = disk.synced(Table::Meta, META_INCARNATIONS_KEY);
-            incarnations.is_some_and(|incarnations| knows_later_incarnation(&incarnations, old))
+            !doomed.contains(other)
+                && incarnations
+                    .is_some_and(|incarnations| knows_later_incarnation(&incarnations, old))
         };
         // A restarted node serves requests once `registrars` other members have registered its start. Every
         // such group must include a member that can tell that the restored directory is outdated.
@@ -552,6 +566,7 @@ impl World {
             FaultEnd::HangingReads(node) => self.resume_reads(node),
             FaultEnd::DiskFull(node) => self.processes[node].disk.set_full(false),
             FaultEnd::DiskLow(node) => self.processes[node].set_disk_low(false),
+            FaultEnd::Unopenable(shard) => self.open_store(shard),
         }
         self.record_health();
     }

@@ -4,14 +4,12 @@
 //! corruption (bit rot, silent loss, misdirected writes) always affects the same replica of a key, and occurs
 //! only in runs whose writes require at least two copies. If the ring changes, `corruption` chooses the
 //! replica by inspecting the disks instead. Faults of whole data directories affect only one node per run,
-//! and are never combined with record corruption. A failed sync does not lose previously synced data.
+//! and are never combined with record corruption. In a run that loses shards, both kinds affect one node for
+//! each shard (see `shards`). A failed sync does not lose previously synced data.
 
 use std::{collections::BTreeMap, ops::Range};
 
-use crate::{
-    options::{DirFaults, FaultClasses, Options},
-    world::rng::Rng,
-};
+use crate::{options::Options, world::rng::Rng};
 
 /// The shortest time for which disks are slow before a power cut, in nanoseconds. It allows a few slow
 /// commits.
@@ -73,6 +71,8 @@ pub enum Fault {
     Brownout(Vec<(usize, u64)>, u64, u32),
     /// This node loses its data directory, for example while writes wait for another replica.
     LoseDisk(usize),
+    /// The stores that fail together with this node's cannot be opened for the given time.
+    UnopenableStores(usize, u64),
     /// A randomly chosen node dies and never restarts.
     LoseNode,
 }
@@ -84,6 +84,8 @@ pub enum Corruption {
     AnyRecord,
     /// All replicas of an expendable bucket lose the blocks around some tokens.
     AllCopies,
+    /// A record or block of any bucket is corrupted on the disks that fail together with this node's.
+    Shards(usize),
     /// A hint is corrupted or lost on any node.
     AnyHint,
     /// A record or block of the bulk-loaded bucket is corrupted on any node.
@@ -136,6 +138,8 @@ enum FaultClass {
     CloneDirectory,
     Straggler,
     DiskLoss,
+    CorruptShards,
+    UnopenableStores,
 }
 
 /// Chooses random faults, and their times.
@@ -168,7 +172,7 @@ impl Nemesis {
     #[must_use]
     pub fn new(options: &Options) -> Self {
         Self {
-            classes: enabled_classes(&options.classes, options.dir_faults),
+            classes: enabled_classes(options),
             interval: options.nemesis.interval,
             duration_max: options.nemesis.duration_max,
             nodes: options.nodes + options.spare,
@@ -238,6 +242,10 @@ impl Nemesis {
             }
             FaultClass::Straggler => ("straggler", self.straggler(node)),
             FaultClass::DiskLoss => ("disk_loss", Fault::LoseDisk(self.victim)),
+            FaultClass::CorruptShards => {
+                ("corrupt_shards", Fault::Corruption(Corruption::Shards(self.victim)))
+            }
+            FaultClass::UnopenableStores => ("unopenable", Fault::UnopenableStores(node, duration)),
             FaultClass::CorruptAmidPartitions => {
                 ("ambush", Fault::CorruptAmidPartitions(self.pick_key(), duration))
             }
@@ -368,7 +376,8 @@ impl Nemesis {
     }
 }
 
-fn enabled_classes(classes: &FaultClasses, extras: DirFaults) -> Vec<FaultClass> {
+fn enabled_classes(options: &Options) -> Vec<FaultClass> {
+    let (classes, extras) = (&options.classes, options.dir_faults);
     [
         (classes.crash, FaultClass::Crash),
         (classes.power_cut, FaultClass::PowerCut),
@@ -396,6 +405,8 @@ fn enabled_classes(classes: &FaultClasses, extras: DirFaults) -> Vec<FaultClass>
         (extras.cloned_directory, FaultClass::CloneDirectory),
         (classes.straggler, FaultClass::Straggler),
         (classes.disk_loss, FaultClass::DiskLoss),
+        (options.loses_shards(), FaultClass::CorruptShards),
+        (options.loses_shards(), FaultClass::UnopenableStores),
     ]
     .into_iter()
     .filter_map(|(on, class)| on.then_some(class))

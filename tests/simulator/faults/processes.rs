@@ -4,12 +4,12 @@ use quorate_ring::{Member, Shard};
 
 use crate::{
     clients::workload::CallOutcome,
-    simulated_node::Input,
+    simulated_node::{Input, Process},
     world::{CONNECTION_ERROR_DELAY, Event, FaultEnd, RESTART_DELAY, World},
 };
 
 impl World {
-    /// Starts the stopped shards of a node, unless it is permanently dead.
+    /// Starts the stopped shards of a node whose stores can be opened, unless it is permanently dead.
     pub fn start(&mut self, node: usize) {
         if self.node_loss.dead.contains(&node) {
             return;
@@ -22,8 +22,9 @@ impl World {
             self.queue.push(self.now + RESTART_DELAY, fault_end);
             return;
         }
+        let can_start = |process: &Process| process.machine.is_none() && !process.is_unopenable;
         let stopped: Vec<usize> =
-            shards.filter(|shard| self.processes[*shard].machine.is_none()).collect();
+            shards.filter(|shard| can_start(&self.processes[*shard])).collect();
         for &shard in &stopped {
             self.start_shard(shard);
         }

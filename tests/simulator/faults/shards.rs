@@ -2,6 +2,9 @@
 //!
 //! A node's shards share a process, a clock and a network interface, so crashes, pauses, clock jumps and cuts
 //! always strike all of them. Each shard has its own directory, which sometimes fails alone.
+//!
+//! In a run that loses shards, the disks that fail together are on different nodes, one for each shard. A key
+//! and its hints stay within one shard, so the key loses no more copies than with the disks of one node.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +13,7 @@ use quorate_wire::Request;
 
 use crate::{
     clients::workload::{Attempt, Call},
-    world::{World, key_owners::TOKEN_SEED},
+    world::{Event, FaultEnd, RESTART_DELAY, World, key_owners::TOKEN_SEED},
 };
 
 const MS: u64 = 1_000_000;
@@ -38,12 +41,40 @@ impl World {
         *self.shard_rng.pick(&shards)
     }
 
-    /// Returns the processes whose disks a fault strikes: usually all shards of the node, and otherwise one.
-    pub(super) fn struck_disks(&mut self, node: usize) -> Vec<usize> {
-        if self.shard_rng.chance(750_000) {
-            return self.options.shards_of(node).collect();
+    /// Returns the processes whose disks fail together with that of `process`, including itself: the shards
+    /// of its node or, in a run that loses shards, each next shard on the next node.
+    pub(super) fn disks_failing_with(&self, process: usize) -> Vec<usize> {
+        if !self.options.loses_shards() {
+            return self.options.shards_of(process).collect();
         }
-        vec![self.any_shard_of(node)]
+        let nodes = self.options.node_count();
+        let diagonal = |process: usize| (process - process / nodes) % nodes;
+        (0..self.processes.len()).filter(|other| diagonal(*other) == diagonal(process)).collect()
+    }
+
+    /// Returns the processes whose disks a fault strikes: usually all that fail together, and otherwise one.
+    pub(super) fn struck_disks(&mut self, node: usize) -> Vec<usize> {
+        let disks = self.disks_failing_with(node);
+        if self.shard_rng.chance(750_000) { disks } else { vec![*self.shard_rng.pick(&disks)] }
+    }
+
+    /// Restarts the nodes of the struck disks. Their other shards run, while these stores cannot be opened.
+    pub(super) fn make_stores_unopenable(&mut self, node: usize, duration: u64) {
+        for shard in self.struck_disks(node) {
+            self.crash(shard, Some(duration / 20));
+            self.processes[shard].is_unopenable = true;
+            self.queue.push(self.now + duration, Event::FaultEnd(FaultEnd::Unopenable(shard)));
+        }
+    }
+
+    /// Lets a shard open its store and join its node, once that is not paused.
+    pub(super) fn open_store(&mut self, shard: usize) {
+        if self.processes[shard].paused {
+            let again = Event::FaultEnd(FaultEnd::Unopenable(shard));
+            self.queue.push(self.now + RESTART_DELAY, again);
+        } else if std::mem::take(&mut self.processes[shard].is_unopenable) {
+            self.start(shard);
+        }
     }
 
     /// Returns all links between the nodes that these links connect. Links within a node never fail.

@@ -1,13 +1,20 @@
-//! Draws how many shards the nodes of a run have.
+//! Draws how many shards the nodes of a run have, and whether faults destroy single shards.
 
 use quorate_ring::{Phase, ShardCount};
+use quorate_wire::Mode;
 
-use super::{LossTiming, MS, Options};
+use super::{DirFaults, LossTiming, MS, Options};
 use crate::world::rng::Rng;
 
 /// The random stream that selects the seeds with shards. It selects none of the seeds that reproduced a bug
 /// or detected a mutant before nodes had shards.
 const SELECTION_STREAM: u64 = 0x3498_29e1;
+
+/// The lowest seed whose run loses single shards on several nodes. These seeds end at twice this number.
+const FIRST_SEED_WITH_SHARD_LOSSES: u64 = 1 << 38;
+/// The buckets whose keys show, at the end of such a run, what becomes of a shard that several nodes lose.
+pub(crate) const PROBE_BUCKETS: [(&str, Mode); 2] =
+    [("probes", Mode::Siblings), ("strong_probes", Mode::Strong)];
 
 /// The shards of a run. By default, each node has one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,8 +56,7 @@ impl Options {
             self.nodes = self.nodes.min(if needs_four { 4 } else { 3 });
             self.spare = self.spare.min(3_usize.saturating_sub(self.nodes).max(1));
             // The number of shards changes only with the ring, which ordinary runs change too seldom.
-            let is_intact =
-                self.dir_faults == super::DirFaults::NONE && !self.classes.corrupts_records();
+            let is_intact = self.dir_faults == DirFaults::NONE && !self.classes.corrupts_records();
             if is_intact && self.strong.corruption == 0 {
                 let loses_node = self.maybe_lose_sharded_node();
                 if rng.chance(500_000) || loses_node {
@@ -65,6 +71,40 @@ impl Options {
         let mut options = self.with_shards(running, initial);
         options.shards.routes_by_key = true;
         options
+    }
+
+    /// True if faults of disks strike single shards on several nodes at once, instead of one node.
+    #[must_use]
+    pub const fn loses_shards(&self) -> bool {
+        self.seed / FIRST_SEED_WITH_SHARD_LOSSES == 1
+    }
+
+    /// Replaces a run's destructive faults by those of single shards. The ring stays fixed, so that each key
+    /// stays in its shard, and has only one copy that they can destroy.
+    pub(super) fn with_shard_losses(self) -> Self {
+        let mut run = self.with_dir_faults(DirFaults {
+            wipe: true,
+            restore: true,
+            corrupt_journal: true,
+            ..DirFaults::NONE
+        });
+        let sizes = [(4, 2), (3, 2), (3, 4)];
+        let (nodes, shards) = if run.classes.stranded_retries {
+            sizes[0]
+        } else {
+            *Rng::new(run.seed, 0x5a04).pick(&sizes)
+        };
+        run.nodes = nodes;
+        run.spare = 0;
+        run.replaces_all_owners = false;
+        run.upgrades = false;
+        run.strong.corruption = 0;
+        run.classes.corrupt_amid_partitions = false;
+        run.classes.wiped_joiner = false;
+        run.classes.short_epoch_lease = false;
+        run = run.with_shards(shards, shards);
+        run.shards.routes_by_key = true;
+        run
     }
 
     /// Lets a node die permanently in half of the runs. Only its removal shows that all its shards go.

@@ -134,7 +134,7 @@ impl World {
         format::decode(key, &disk.synced(Table::Objects, &key.store_key())?).ok()
     }
 
-    pub(super) fn is_in_gap(&self, node: usize, key: &RecordKey) -> bool {
+    pub(crate) fn is_in_gap(&self, node: usize, key: &RecordKey) -> bool {
         let gaps = self.processes[node].disk.gaps();
         gaps.into_iter().any(|gap| contains(gap, key))
     }
@@ -238,8 +238,9 @@ impl World {
         }
     }
 
-    /// Waits until all gaps have closed. Call it after faults and ring changes have ended.
-    pub(crate) fn wait_for_refills(&mut self) -> CheckResult {
+    /// Waits until all gaps have closed, while the operator accepts losses. Call it after faults and ring
+    /// changes have ended.
+    pub(crate) fn wait_for_refills(&mut self, accept_losses: fn(&mut Self)) -> CheckResult {
         let limit = self.now + RECOVERY_MAX;
         while self.violation.is_none() {
             let Some(process) = self.survivors().find(|it| !it.disk.gaps().is_empty()) else {
@@ -249,7 +250,7 @@ impl World {
                 let detail = format!("{} still has {:?}", process.name, process.disk.gaps());
                 return Err(Violation::new(GUARANTEE, self.now, detail));
             }
-            self.accept_losses();
+            accept_losses(self);
             self.run_until(self.now + SECOND);
         }
         Ok(())

@@ -147,4 +147,6 @@ pub enum FaultEnd {
     DiskFull(usize),
     /// A nearly full disk has plenty of space again.
     DiskLow(usize),
+    /// The store of this shard can be opened again.
+    Unopenable(usize),
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::{
     clients::expiring_keys,
     options::{
-        LWW_BUCKET, Options, SORTED_BUCKET, STRONG_BUCKET, SiteOptions,
+        LWW_BUCKET, Options, PROBE_BUCKETS, SORTED_BUCKET, STRONG_BUCKET, SiteOptions,
         sites::{OVERLAP_BUCKET, PLACEMENT, SITES, STRONG_PLACEMENT},
     },
     oracle::fencing_tokens,
@@ -286,6 +286,11 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
             ..BucketOptions::default()
         };
         catalogue.create(author, name, &options, ring).expect("the ring has that placement");
+    }
+    for (name, mode) in PROBE_BUCKETS.into_iter().filter(|_| run.loses_shards()) {
+        let sloppy = (mode != Mode::Strong).then_some(false);
+        let options = BucketOptions { mode: Some(mode), sloppy, ..BucketOptions::default() };
+        catalogue.create(author, name, &options, ring).expect("the name is free");
     }
     catalogue
 }
