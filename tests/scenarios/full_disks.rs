@@ -98,28 +98,34 @@ fn full_node_completes_strong_read_after_gc() {
         .map(|number| Bytes::from(number.to_string()))
         .find(|key| slot_of_token(Token::for_key(TOKEN_SEED, &bucket, key).get()) == slot)
         .expect("every slot has keys");
-    let put = WriteRequest {
-        bucket: bucket.clone(),
-        key: key.clone(),
-        value: Some("value".into()),
-        op_id: Bytes::from_static(&[1; 16]),
-        timeout_ms,
-        ..WriteRequest::default()
-    };
-    set_cut(&mut cluster, first, stale, true);
-    let written = cluster.request(first, Request::Put(put), timeout_ms);
-    assert!(matches!(written, Some(Response::Written(_))), "{written:?}");
-    set_cut(&mut cluster, first, stale, false);
+    for (id, value, is_missed) in [(1, "old", false), (2, "newest", true)] {
+        let put = WriteRequest {
+            bucket: bucket.clone(),
+            key: key.clone(),
+            value: Some(value.into()),
+            op_id: vec![id; 16].into(),
+            timeout_ms,
+            ..WriteRequest::default()
+        };
+        set_cut(&mut cluster, first, stale, is_missed);
+        let written = cluster.request(first, Request::Put(put), timeout_ms);
+        assert!(matches!(written, Some(Response::Written(_))), "{written:?}");
+        set_cut(&mut cluster, first, stale, false);
+        cluster.wait(100);
+    }
     miss_gc_fence(&mut cluster, &[full]);
     cluster.world.crash(first, None);
     cluster.wait(5_000);
-    let records = |node: usize| cluster.world.processes[node].disk.keys(Table::Objects).len();
-    assert_eq!([records(full), records(stale)], [2, 1]);
+    let has_newest = |node: usize| {
+        let records = cluster.world.processes[node].disk.readable(Table::Objects);
+        records.iter().any(|(_, record)| record.windows(6).any(|bytes| bytes == b"newest"))
+    };
+    assert!(has_newest(full) && !has_newest(stale));
 
     let get = GetRequest { bucket, key, timeout_ms, ..GetRequest::default() };
     let got = cluster.request(full, Request::Get(get), timeout_ms);
     let Some(Response::Got(got)) = got else { panic!("{got:?}") };
-    assert_eq!(got.siblings[0].value, Some("value".into()));
+    assert_eq!(got.siblings[0].value, Some("newest".into()));
     set_full(&mut cluster, &[full], false);
     cluster.finish();
 }

@@ -11,7 +11,7 @@
 
 pub(crate) mod absence_check;
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
 use litemap::LiteMap;
 use quorate_dynamo::{
@@ -69,6 +69,9 @@ struct BatchEntry {
     acks: Nodes,
     /// True if the batch has not applied this write and never will.
     is_skipped: bool,
+    /// True if a replica may recover the key without this write, because the local replica cannot supply it.
+    /// Only an individual write confirms its acknowledgements then.
+    needs_confirmation: bool,
     dot: Option<Dot>,
     record: bytes::Bytes,
 }
@@ -114,6 +117,7 @@ impl BatchEntry {
             gc_epoch,
             acks: Nodes::new(),
             is_skipped: false,
+            needs_confirmation: false,
             dot: None,
             record: bytes::Bytes::new(),
         })
@@ -237,6 +241,21 @@ pub(crate) fn stop_counting_lost_copies(
             if is_lost(&entry.write.record_key) {
                 entry.acks.retain(|node| *node != me);
             }
+        }
+    }
+}
+
+/// Handles a replica's request to this node, `me`, for the records with these tokens, which it has lost.
+pub(crate) fn on_peer_recovers(
+    operations: &mut Operations,
+    me: MemberId,
+    tokens: &RangeInclusive<u64>,
+) {
+    for handle in operations.handles_of_type::<WriteBatchOp>() {
+        let entries = operations.get::<WriteBatchOp>(handle).map(|batch| &mut batch.entries);
+        for entry in entries.into_iter().flatten().filter(|entry| !entry.record.is_empty()) {
+            entry.needs_confirmation |=
+                tokens.contains(&entry.write.record_key.token) && !entry.acks.contains(&me);
         }
     }
 }
@@ -376,6 +395,7 @@ impl WriteBatchOp {
         self.open_jobs -= 1;
         // If the disk rejects a version that exists already, other replicas may still store it.
         entry.is_skipped = entry.record.is_empty();
+        entry.needs_confirmation |= matches!(done, JobResult::Rejected(_));
         if matches!(done, JobResult::Stored { .. }) && cx.copies().may_acknowledge() {
             entry.acks.push(cx.cluster.me);
         }
@@ -413,7 +433,8 @@ impl WriteBatchOp {
         let mut outcomes = vec![BatchWriteOutcome::Skipped; self.count];
         let has_versions = !matches!(self.phase, BatchPhase::CheckingAbsence(..));
         for entry in self.entries.iter().filter(|entry| has_versions && !entry.is_skipped) {
-            let (outcome, ack) = if entry.has_write_quorum() {
+            let is_certain = !entry.needs_confirmation || entry.quorum.votes_needed() == 1;
+            let (outcome, ack) = if entry.has_write_quorum() && is_certain {
                 let holders =
                     entry.acks.iter().filter_map(|node| self.entries_by_node.find_index(node).ok());
                 (BatchWriteOutcome::Written(holders.collect()), IncrementAckState::Acknowledged)

@@ -2,6 +2,8 @@
 //!
 //! A new kind of message needs one arm in `route`. A reply goes to the operation that its id names.
 
+use std::ops::RangeInclusive;
+
 use quorate_dynamo::{hinted_handoff::handoff, put, replica_side};
 use quorate_ring::MemberId;
 use quorate_runtime::{
@@ -18,6 +20,7 @@ use quorate_runtime::{
         range_read::RangeReadPurpose,
         ring_change::RingMessage,
     },
+    operation_table::Operations,
     replica::OpHandle,
 };
 use quorate_wire::CompactionStatus;
@@ -33,8 +36,14 @@ use crate::{
         stale_data_quarantine::message_reads_store,
     },
     strong,
-    write_batch::absence_check,
+    write_batch::{self, absence_check},
 };
+
+/// Tells the writes that this node coordinates that a replica fetches the records with these tokens again.
+fn on_peer_recovers(operations: &mut Operations, me: MemberId, tokens: &RangeInclusive<u64>) {
+    put::on_peer_recovers(operations, me, tokens);
+    write_batch::on_peer_recovers(operations, me, tokens);
+}
 
 impl Components {
     /// Routes a peer's message to its component. Drops the message if it would read records that are being
@@ -89,7 +98,7 @@ impl Components {
             }
             Message::Fetch { id, request, .. } => {
                 if request.digest_threshold == Fetch::FOR_RECOVERY {
-                    put::on_peer_recovers(
+                    on_peer_recovers(
                         operations,
                         cx.cluster.me,
                         &(request.key.token..=request.key.token),
@@ -106,7 +115,7 @@ impl Components {
             }
             Message::ReadRange { id, epoch, request } => {
                 if matches!(request.kind, RangeReadPurpose::Transfer { .. }) {
-                    put::on_peer_recovers(operations, cx.cluster.me, &request.keys.token_range());
+                    on_peer_recovers(operations, cx.cluster.me, &request.keys.token_range());
                 }
                 let sources = DerivedTableStates { indexes: &self.indexes, logs: &self.feed_logs };
                 let caller = PageRequester { from, id, epoch };

@@ -8,7 +8,7 @@ use quorate_model::{
 };
 use quorate_runtime::{
     fixtures::{member_id, ring_change_config},
-    message::{Message, RpcId, handoff::HandoffReceipt},
+    message::{Message, RpcId, fetch_record::Fetch, handoff::HandoffReceipt},
 };
 use quorate_wire::{
     BatchWriteOutcome::{Skipped, Unknown, Written},
@@ -159,13 +159,31 @@ fn batch_writes_only_valid_puts_to_new_keys() {
 }
 
 #[test]
-fn batch_on_full_disk_needs_peer_quorum_for_each_key() {
+fn batch_on_full_disk_leaves_confirmation_to_individual_writes() {
     let mut fixture = cluster();
     fixture.is_disk_full = true;
     let request = fixture.request(Request::WriteBatch(batch(2)));
     respond_to_lookups(&mut fixture, "");
     respond_to_copies(&mut fixture, "1");
-    assert!(matches!(outcomes(&fixture, request), [Written(on), Unknown] if on.len() == 2));
+    assert_eq!(outcomes(&fixture, request), [Unknown, Unknown]);
+}
+
+#[test]
+fn write_that_a_recovering_replica_could_not_fetch_is_not_acknowledged() {
+    let mut fixture = cluster();
+    let request = fixture.request(Request::WriteBatch(batch(2)));
+    fixture.hold_disk_completions();
+    respond_to_lookups(&mut fixture, "");
+    let fetch = Fetch {
+        key: fixture.record_key("0"),
+        digest_threshold: Fetch::FOR_RECOVERY,
+        cached_hash: None,
+    };
+    fixture
+        .receive(2, Message::Fetch { id: RpcId(1), epoch: fixture.config().epoch, request: fetch });
+    fixture.release_disk_completions();
+    respond_to_copies(&mut fixture, "");
+    assert!(matches!(outcomes(&fixture, request), [Unknown, Written(_)]));
 }
 
 #[test]
