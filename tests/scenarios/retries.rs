@@ -8,12 +8,13 @@ use quorate_model::{
         RETAINED_OP_IDS_MAX, RETRIED_OPS_MAX, VersionSet, WRITER_RETENTION_MS, WRITERS_MAX,
     },
 };
+use quorate_ring::{Placement, Token};
 use quorate_sim::{
     test_cluster::{
         TestCluster,
         admin::{NodeChange, commit},
     },
-    world::clock::unix_ms,
+    world::{clock::unix_ms, key_owners::TOKEN_SEED},
 };
 use quorate_wire::{
     BucketChange, BucketOptions, Condition, ErrorBody, ErrorCode, GetReply, GetRequest, Limit,
@@ -758,10 +759,14 @@ fn failed_condition_is_marked_definite_only_for_resent_strong_write() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn retry_stranded_on_removed_node_does_not_return_with_it() {
-    // With three replicas, two of the nodes keep the retry as a hint.
-    let counters = (1..5).map(|removed| (Mode::Counter, 3, removed, "1301"));
-    for (mode, n, removed, expected) in counters.chain([(Mode::Siblings, 5, 4, "1")]) {
+    for (mode, n, expected) in [(Mode::Counter, 3, "1301"), (Mode::Siblings, 5, "1")] {
         let mut key = RetryFixture::with_replicas(mode, 0, n);
+        // With three replicas, remove a node that keeps the retry as a hint.
+        let config = key.cluster.config();
+        let owners =
+            config.ring.owners(Token::for_key(TOKEN_SEED, BUCKET, b"key"), Placement::new(n));
+        let is_fallback = |node: &usize| !owners.contains(&key.cluster.world.processes[*node].id);
+        let removed = (1..5).find(is_fallback).unwrap_or(4);
         key.strand_retry(removed);
         key.cluster.wait(10_000);
         let digest = key.cluster.stage(0, &[(NodeChange::Remove, removed)]);

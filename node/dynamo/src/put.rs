@@ -315,7 +315,7 @@ impl WriteOp {
             return cx.finish_with_error(self.coordinator.origin, error);
         }
         // The record of a removed node includes old versions, which must not reach the members.
-        if cx.cluster.is_stranger(cx.cluster.me) {
+        if cx.cluster.is_removed_or_applicant(cx.cluster.me) {
             return self.fail_at_deadline(cx);
         }
         self.coordinator.on_config_changed(cx);

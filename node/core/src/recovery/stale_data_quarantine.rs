@@ -95,7 +95,7 @@ impl Recovery {
         let had_left =
             gc_epochs.has_left_ring() && gc_epochs.left_ring_at_epoch() <= cx.cluster.config.epoch;
         if had_left
-            && (is_joining || cx.cluster.is_stranger(cx.cluster.me))
+            && (is_joining || cx.cluster.is_removed_or_applicant(cx.cluster.me))
             && cx.copies().may_store()
         {
             let writes = self.begin_quarantine(cx, QuarantineReason::OutOfRing);

@@ -241,7 +241,8 @@ impl RingCommandHandler<'_> {
                 limit: Some(Limit::NotEmpty),
                 ..conflict_error(format!(
                     "{} is about to enter the ring, but has not confirmed that it has no data to hand off: \
-                     it is down or still transferring (see quorate ring transfers). Commit again later",
+                     it is down or still transferring (see quorate ring transfers). Commit again later. \
+                     A removed node that runs release 0.6.0 must first be upgraded or emptied",
                     member.name
                 ))
             }),

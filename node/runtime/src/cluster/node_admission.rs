@@ -40,7 +40,7 @@ impl Cluster {
     }
 
     /// True if `node` is unadmitted, or is admitted only because its join is staged.
-    pub fn is_stranger(&self, node: MemberId) -> bool {
+    pub fn is_removed_or_applicant(&self, node: MemberId) -> bool {
         let is_applicant = self.pending_members.get(&node).is_some_and(|it| it.applicant);
         self.config.removed.contains(&node) || is_applicant && self.config.member(node).is_none()
     }
@@ -65,7 +65,7 @@ impl Cluster {
         };
         let may_have_old_records = || {
             self.staged_joins.contains(&from)
-                && self.is_stranger(from)
+                && self.is_removed_or_applicant(from)
                 && !self.is_empty_nonmember(from)
         };
         from != self.me && (self.is_unadmitted(from) || may_have_old_records() && carries_records())

@@ -69,7 +69,9 @@ fn joiners_with_replaced_data_dir(cx: &Cx<'_>, reports: &ProgressReports) -> Vec
     let config = &cx.cluster.config;
     let all = config.joining_or_leaving.iter();
     let joining = all.filter(|named| {
-        config.phase == Phase::Moving && config.voter_data_dir_id(named.node).is_none()
+        config.phase == Phase::Moving
+            && config.voter_data_dir_id(named.node).is_none()
+            && !config.dead.contains(&named.node)
     });
     let replaced = |named: &ConfigVoter| {
         let uuid = if named.node == cx.cluster.me {

@@ -289,17 +289,17 @@ fn member_list_marks_empty_nodes() {
 }
 
 #[test]
-fn forgotten_node_with_old_configuration_learns_that_it_is_a_stranger() {
+fn forgotten_node_with_old_configuration_learns_that_it_is_an_applicant() {
     let mut shared = shared_state(3);
     let SharedState { cluster, out, .. } = &mut shared;
     let own = MemberRecord { version: 2, applicant: true, ..MemberRecord::from(&member(1)) };
     let list = records_to_bytes(&[own]);
     for members in [[2, 3], [3, 4]] {
         cluster.merge_members(out, &list);
-        assert!(!cluster.is_stranger(cluster.me));
+        assert!(!cluster.is_removed_or_applicant(cluster.me));
         let before = cluster.adopt_config(&Arc::new(stable_config(&cluster.config, &members)));
         cluster.sync_pending_members_with_ring(out, &before);
     }
     cluster.merge_members(out, &list);
-    assert!(cluster.is_stranger(cluster.me));
+    assert!(cluster.is_removed_or_applicant(cluster.me));
 }
