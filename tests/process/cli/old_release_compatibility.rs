@@ -1,13 +1,18 @@
 //! Checks that this build reads data written by earlier releases. `old_release_compatibility/make` creates
 //! the fixtures.
 //!
-//! The fixture `unsupported` comes from a release that cannot be upgraded any more. It has only the backup,
-//! and one data directory of each engine.
+//! The data directories of 0.5.0 have format 5, and must open in every release. The fixture `unsupported` is
+//! older. It has only the backup, and one data directory of each engine.
 
-use std::{fs, path::Path, process::Command};
+use std::{
+    fs,
+    path::Path,
+    process::{Child, Command},
+};
 
 use quorate_harness::{
-    DevCluster, cli_output::export, http::HttpClient, redis::RedisClient, signal, wait_until, words,
+    DevCluster, bash, cli_output::export, http::HttpClient, redis::RedisClient, signal, spawn,
+    wait_until, words,
 };
 use serde_json::{Value, json};
 
@@ -139,13 +144,6 @@ fn unsupported_data_directory_is_rejected_unchanged(engine: &str) {
     fs::remove_dir_all(dev.path("node1/data")).unwrap();
     fs::rename(dev.path(engine), dev.path("node1/data")).unwrap();
     super::engines::assert_start_fails(&dev, "Run 0.5.0 on every node");
-
-    // Simulate an interrupted finalization, which has raised the disk format but not the cluster version.
-    let format = dev.path("node1/data/FORMAT");
-    fs::write(&format, fs::read_to_string(&format).unwrap().replace('4', "5")).unwrap();
-    let serve = words("serve --config quorate-dev/node1/node.toml");
-    let error = dev.fails(2, "invalid_argument", &serve).json.to_string();
-    assert!(error.contains("Run 0.5.0 on every node"), "{error}");
 }
 
 fn check_backup(release: &str) {
@@ -163,20 +161,71 @@ fn backup_from_unsupported_release_restores_into_new_cluster() {
     check_backup("unsupported");
 }
 
-quorate_harness::on_each_engine!(cluster_from_0_5_0_starts);
-fn cluster_from_0_5_0_starts(engine: &str) {
-    let dev = start(&format!("0.5.0-{engine}"));
+/// Starts n1 to n3, and returns their `dev node start` commands once the nodes wait only for n4.
+fn start_all_but_n4(dev: &DevCluster) -> [Child; 3] {
+    let starts =
+        ["1", "2", "3"].map(|at| spawn(&mut dev.text_command(&["dev", "node", "start", at])));
+    for number in 1..NODES {
+        wait_until("the node waits for n4", || {
+            let log = fs::read_to_string(dev.path(&format!("node{number}/node.log")));
+            log.is_ok_and(|log| log.contains("It is waiting for n4 (not heard from)."))
+        });
+    }
+    starts
+}
+
+fn wait_until_finalized(dev: &DevCluster) {
+    wait_until("the cluster finalizes the upgrade by itself", || {
+        dev.run(&words("cluster status")).json["upgrade"] == "finalized"
+    });
+}
+
+quorate_harness::on_each_engine!(cluster_from_0_5_0_changes_nothing_until_all_members_run);
+fn cluster_from_0_5_0_changes_nothing_until_all_members_run(engine: &str) {
+    let dev = prepare(&format!("0.5.0-{engine}"));
+    let list = "find quorate-dev/node*/data -printf '%p %s %T@\\n' | sort";
+    let files = || String::from_utf8(bash(dev.dir.path(), list).output().unwrap().stdout).unwrap();
+    let before = files();
+    assert!(before.contains("FORMAT"), "{before}");
+    let starts = start_all_but_n4(&dev);
+    assert_eq!(files(), before);
+
+    dev.node("start", 4);
+    assert!(starts.into_iter().all(|mut start| start.wait().unwrap().success()));
+    wait_until_finalized(&dev);
+    dev.wait_until_settled();
     check_cluster(&dev);
     assert_eq!(dev.engine(1), engine);
-    let finalize = "cluster finalize --yes";
-    wait_until("the status advises finalizing", || {
-        dev.ok(&words("cluster status")).json.to_string().contains(&format!("quorate {finalize}\""))
-    });
-    dev.ok(&words(finalize));
-    wait_until("the status shows that the upgrade is finalized", || {
-        dev.ok(&words("cluster status")).json["upgrade"] == "finalized"
-    });
-    check_token(&dev);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn cluster_from_0_5_0_continues_without_lost_member_if_one_node_is_told_to() {
+    let dev = prepare("0.5.0-fjall");
+    let starts = start_all_but_n4(&dev);
+    fs::write(dev.path("node2/data/engine/FINALIZE"), "").unwrap();
+    assert!(starts.into_iter().all(|mut start| start.wait().unwrap().success()));
+    wait_until_finalized(&dev);
+    dev.change_ring(&words("remove n4 --dead"));
+    check_data(&dev);
+}
+
+quorate_harness::on_each_engine!(
+    #[ignore = "second tier"]
+    ring_change_of_earlier_release_completes
+);
+fn ring_change_of_earlier_release_completes(engine: &str) {
+    for (release, upgrade) in [("0.5.0", "finalized"), ("0.6.0", "ready")] {
+        let dev = start(&format!("{release}-{engine}-moving"));
+        dev.ok(&words("ring wait --timeout 4m"));
+        wait_until("the status shows the upgrade", || {
+            dev.ok(&words("cluster status")).json["upgrade"] == upgrade
+        });
+        check_cluster(&dev);
+        let found = dev.output(&words("find users by-city Tromso")).stdout;
+        let found = String::from_utf8(found).unwrap();
+        assert!(found.contains("long") && found.contains("large"), "{release}");
+    }
 }
 
 #[test]
