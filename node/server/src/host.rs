@@ -536,7 +536,8 @@ impl Host {
                         bucket: &|bucket| inner.node.state_view().bucket_name(bucket),
                     };
                     let wall_ms = || self.clock.now().wall_ms;
-                    self.process.recent_events.record(&event, &names, &self.name, wall_ms);
+                    let events = &self.process.recent_events;
+                    events.record(&event, &names, &self.name, || self.is_lead(), wall_ms);
                     if let Event::BucketDropped { bucket } = event {
                         self.process.recent_events.forget_bucket(&bucket);
                         inner.bucket_labels.forget_bucket(&bucket);

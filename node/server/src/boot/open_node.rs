@@ -40,7 +40,6 @@ use super::{
     bootstrap::{self, InitialClusterInfo, read_meta},
     membership_file::MembershipFile,
     open_store, split_brain_recovery,
-    waiting_shards::{self, WaitingShards},
 };
 use crate::{
     access::ConnectionLimits,
@@ -107,53 +106,8 @@ pub(super) struct OpenedShard {
     report: OpenReport,
 }
 
-/// Builds the node's shards from its configuration and data directory, without starting their network tasks.
-/// Returns those that can start now, and those that wait for their stores. Blocks until one can start, or
-/// `stop` is cancelled.
-///
-/// Calls `stores_opened` after the first attempt to open each store. From then on the stores' threads are
-/// running, even while the node waits to join.
-pub(super) fn boot(
-    config: &NodeConfig,
-    process: &Arc<Process>,
-    stop: &CancellationToken,
-    stores_opened: impl FnOnce(),
-) -> Result<(Vec<BootedShard>, WaitingShards), ServeError> {
-    let budget = MemoryBudget::new(config.memory.map(|size| size.0), machine_or_cgroup_memory())
-        .and_then(|total| total.per_shard(config.shards))
-        .map_err(|problem| ServeError::invalid_config(&problem))?;
-    let files = process_stats::raise_open_file_limit(config.shards)?;
-    let startup = Arc::new(NodeStartup {
-        node: config.own_ring_member().map_err(|error| ServeError::invalid_config(&error))?,
-        files: usize::try_from(files).unwrap_or(usize::MAX),
-        config: config.clone(),
-        process: process.clone(),
-        stop: stop.clone(),
-        cluster: Mutex::new(None),
-        budget,
-    });
-    // The other stores stay untouched if the first belongs to another node, or needs more shards.
-    let mut opened = vec![confine_to_shard(startup.open_shard(Shard::FIRST, false))?];
-    opened.extend(startup.open_further_shards()?);
-    stores_opened();
-    split_brain_recovery::fail_if_marked_as_clone(&config.data_dir)?;
-    let (mut booted, mut failed) = (Vec::new(), Vec::new());
-    for (shard, opened) in config.shard_count().iter().zip(opened) {
-        match confine_to_shard(opened.and_then(|opened| startup.boot_shard(opened, None)))? {
-            Ok(shard) => booted.push(shard),
-            Err(error) => failed.push((shard, error)),
-        }
-    }
-    // A node with a corrupt store waits, so that it recovers without a supervisor when its peers start later.
-    if booted.is_empty() && !failed.iter().any(|(_, error)| error.is_unopenable_store()) {
-        return Err(failed.swap_remove(0).1);
-    }
-    let mut waiting = waiting_shards::spawn(&startup, failed)?;
-    if booted.is_empty() {
-        booted.push(waiting.blocking_recv().expect("each waiting shard sends a result")?);
-    }
-    Ok((booted, waiting))
-}
+/// The shards whose start has failed because of their own files.
+pub(super) type FailedShards = Vec<(Shard, ServeError)>;
 
 /// Fails only with an error that must stop the whole node.
 fn confine_to_shard<T>(result: Result<T, ServeError>) -> Result<Result<T, ServeError>, ServeError> {
@@ -164,6 +118,50 @@ fn confine_to_shard<T>(result: Result<T, ServeError>) -> Result<Result<T, ServeE
 }
 
 impl NodeStartup {
+    pub(super) fn new(
+        config: &NodeConfig,
+        process: &Arc<Process>,
+        stop: &CancellationToken,
+    ) -> Result<Self, ServeError> {
+        let budget =
+            MemoryBudget::new(config.memory.map(|size| size.0), machine_or_cgroup_memory())
+                .and_then(|total| total.per_shard(config.shards))
+                .map_err(|problem| ServeError::invalid_config(&problem))?;
+        let files = process_stats::raise_open_file_limit(config.shards)?;
+        Ok(Self {
+            node: config.own_ring_member().map_err(|error| ServeError::invalid_config(&error))?,
+            files: usize::try_from(files).unwrap_or(usize::MAX),
+            config: config.clone(),
+            process: process.clone(),
+            stop: stop.clone(),
+            cluster: Mutex::new(None),
+            budget,
+        })
+    }
+
+    /// Tries once to build each shard, without starting its network tasks.
+    ///
+    /// Calls `stores_opened` after the attempts to open the stores. From then on their threads are running,
+    /// even while the node waits to join.
+    pub(super) fn boot_shards(
+        &self,
+        stores_opened: impl FnOnce(),
+    ) -> Result<(Vec<BootedShard>, FailedShards), ServeError> {
+        // The other stores stay untouched if the first belongs to another node, or needs more shards.
+        let mut opened = vec![confine_to_shard(self.open_shard(Shard::FIRST, false))?];
+        opened.extend(self.open_further_shards()?);
+        stores_opened();
+        split_brain_recovery::fail_if_marked_as_clone(&self.config.data_dir)?;
+        let (mut booted, mut failed) = (Vec::new(), Vec::new());
+        for (shard, opened) in self.config.shard_count().iter().zip(opened) {
+            match confine_to_shard(opened.and_then(|opened| self.boot_shard(opened, None)))? {
+                Ok(shard) => booted.push(shard),
+                Err(error) => failed.push((shard, error)),
+            }
+        }
+        Ok((booted, failed))
+    }
+
     fn cluster_id(&self) -> u128 {
         self.process.credentials.load().identity().cluster
     }

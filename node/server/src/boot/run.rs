@@ -33,11 +33,11 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     dns_cache,
-    open_node::{self, BootedShard},
+    open_node::{BootedShard, NodeStartup},
     reload_credentials::{self, Reloader},
     run_shard::{RunningShard, ShardRunner, bind_shard},
     split_brain_recovery,
-    waiting_shards::WaitingShards,
+    waiting_shards::{self, WaitingShards},
 };
 use crate::{
     access::PortKind,
@@ -174,7 +174,8 @@ fn run(
     dns_cache::restore_saved_addresses(&config.data_dir);
     let process = Arc::new(Process::new(config, clock)?);
     let _end_waiting_shards = process.ended.drop_guard_ref();
-    let booted = open_node::boot(config, &process, &stop.gracefully, || {
+    let startup = NodeStartup::new(config, &process, &stop.gracefully)?;
+    let booted = waiting_shards::boot_or_wait(startup, || {
         if mode == StandaloneOrEmbedded::Standalone {
             logging::abort_on_panic();
         }

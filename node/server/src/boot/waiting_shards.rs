@@ -2,7 +2,8 @@
 //!
 //! Such a shard runs no state machine and accepts no connection, so to its peers it is a member that is down.
 //! Its thread tells them why, and asks for their reports. A corrupt store is replaced only when
-//! [`check_rebuild_is_safe`] or an operator allows it. After any other error, the store is opened again.
+//! [`check_rebuild_is_safe`] or an operator allows it. After any other error of its files, the store is opened
+//! again. An error that concerns the whole node stops it, as it does at the start.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +24,7 @@ use tokio::sync::mpsc;
 
 use super::{
     bootstrap,
-    open_node::{BootedShard, NodeStartup},
+    open_node::{BootedShard, FailedShards, NodeStartup},
     open_store::ABANDON_STORE_MARKER_FILE,
 };
 use crate::{
@@ -36,11 +37,25 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Yields each waiting shard once it can start. An error stops the node. Ends when no shard waits any more.
 pub(super) type WaitingShards = mpsc::UnboundedReceiver<Result<BootedShard, ServeError>>;
 
-/// Starts a thread for each of the shards that have failed.
-pub(super) fn spawn(
-    startup: &Arc<NodeStartup>,
-    failed: Vec<(Shard, ServeError)>,
-) -> Result<WaitingShards, ServeError> {
+/// Returns the shards that can start now, and starts a thread for each of the others. Blocks until one can
+/// start, or the node stops. For `stores_opened`, see [`NodeStartup::boot_shards`].
+pub(super) fn boot_or_wait(
+    startup: NodeStartup,
+    stores_opened: impl FnOnce(),
+) -> Result<(Vec<BootedShard>, WaitingShards), ServeError> {
+    let (mut booted, mut failed) = startup.boot_shards(stores_opened)?;
+    // A node with a corrupt store waits, so that it recovers without a supervisor when its peers start later.
+    if booted.is_empty() && !failed.iter().any(|(_, error)| error.is_unopenable_store()) {
+        return Err(failed.swap_remove(0).1);
+    }
+    let mut waiting = spawn(&Arc::new(startup), failed)?;
+    if booted.is_empty() {
+        booted.push(waiting.blocking_recv().expect("each waiting shard sends a result")?);
+    }
+    Ok((booted, waiting))
+}
+
+fn spawn(startup: &Arc<NodeStartup>, failed: FailedShards) -> Result<WaitingShards, ServeError> {
     let (sender, receiver) = mpsc::unbounded_channel();
     for (shard, problem) in failed {
         let name = startup.config.thread_name_of(shard);
@@ -71,7 +86,8 @@ fn wait_until_booted(
         let rejected = |rejection| {
             rejections.insert(rejection);
         };
-        joiner.announce_unopenable_store(&message, rejected, |from, response| {
+        let is_intact = matches!(problem, ServeError::NeedsFirstShard);
+        joiner.ask_all_members((!is_intact).then_some(&*message), rejected, |from, response| {
             responses.insert(from, response);
         })?;
         let verdict = check_rebuild_is_safe(joiner.me.id, &responses);
@@ -86,6 +102,7 @@ fn wait_until_booted(
         if blocker.is_none() && !startup.is_stopping() {
             let opened = startup.open_shard(shard, is_corrupt);
             match opened.and_then(|opened| startup.boot_shard(opened, newest)) {
+                Err(error) if !error.concerns_one_shard() => return Err(error),
                 // No shard runs, so the process has no reason to stay.
                 Err(error) if shard == Shard::FIRST && startup.lock_cluster().is_none() => {
                     return Err(error);
@@ -151,6 +168,9 @@ fn describe(
         1 => (name.clone(), name.as_str()),
         _ => (format!("{name} (shard {})", joiner.me.shard.get()), "This shard"),
     };
+    if matches!(problem, ServeError::NeedsFirstShard) {
+        return format!("{owner} does not serve: {problem}");
+    }
     let ServeError::Open(OpenError::Corrupt { reason, .. }) = problem else {
         return format!(
             "the store of {owner} cannot be used. {subject} does not serve, and tries again every few \

@@ -203,8 +203,9 @@ impl Host {
         self.shard().get().into()
     }
 
+    /// May be called before the process has any shard.
     pub(crate) fn is_lead(&self) -> bool {
-        self.process.lead().shard() == self.shard()
+        self.process.hosts().next().map_or(Shard::FIRST, |lead| lead.shard()) == self.shard()
     }
 
     /// Whether this shard accepts requests.

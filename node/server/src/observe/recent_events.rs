@@ -100,12 +100,14 @@ impl RecentEvents {
         }
     }
 
-    /// Records an event of the shard `member`, unless its kind is not shown to operators.
+    /// Records an event of the shard `member`, unless its kind is not shown to operators. Of the events
+    /// that every shard sees, only those of the lead are kept.
     pub(crate) fn record(
         &self,
         event: &Event,
         names: &IdToNameLookup<'_>,
         member: &str,
+        is_lead: impl FnOnce() -> bool,
         wall_ms: impl FnOnce() -> u64,
     ) {
         let Some(mut json) = to_json(event, names) else {
@@ -114,12 +116,13 @@ impl RecentEvents {
         let (node, shard) = Shard::split_member_name(member);
         let subject = json["node"].as_str().unwrap_or_default().to_owned();
         let is_one_of = |kinds: &[&str]| kinds.iter().any(|kind| json["kind"] == *kind);
-        if (shard != Shard::FIRST && is_one_of(&SEEN_BY_EVERY_SHARD))
+        let is_seen_by_all = is_one_of(&SEEN_BY_EVERY_SHARD);
+        if (is_seen_by_all && !is_lead())
             || (node_of(&subject) != subject && is_one_of(&ABOUT_EVERY_SHARD))
         {
             return;
         }
-        if shard != Shard::FIRST {
+        if shard != Shard::FIRST && !is_seen_by_all {
             json["shard"] = json!(shard.get());
         }
         if !subject.is_empty() {
@@ -264,7 +267,7 @@ mod tests {
             node: &|id| format!("node {id}"),
             bucket: &|id| (id.0 == 1).then(|| "carts".to_owned()),
         };
-        recent_events.record(event, &names, "n1", || 0);
+        recent_events.record(event, &names, "n1", || true, || 0);
     }
 
     fn ring(epoch: u64) -> Event {
@@ -348,15 +351,16 @@ mod tests {
         let recent_events = RecentEvents::new(0);
         let names = IdToNameLookup { node: &|_| "n2/1".to_owned(), bucket: &|_| None };
         let forgotten = |name: &str| Event::MemberForgotten { name: name.into() };
-        for member in ["n1", "n1/1"] {
+        for member in ["n1/1", "n1/2"] {
             for event in [ring(7), forgotten("n2"), forgotten("n2/1")] {
-                recent_events.record(&event, &names, member, || 0);
+                recent_events.record(&event, &names, member, || member == "n1/1", || 0);
             }
         }
         recent_events.record(
             &Event::GapRefillBlocked { node: MemberId::new(1) },
             &names,
             "n1/1",
+            || true,
             || 0,
         );
         let entries = recent_events.events_after(0).entries.into_iter();

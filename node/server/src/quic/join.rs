@@ -179,15 +179,15 @@ impl Joiner {
     /// Asks all members once, and passes each response to `responded`. Blocks for
     /// at most [`UNOPENABLE_STORE_REPLY_TIMEOUT`]. For `unopenable`, see [`JoinerStatusReport`]. `rejected`
     /// receives a description of each rejection.
-    pub(crate) fn announce_unopenable_store(
+    pub(crate) fn ask_all_members(
         &self,
-        unopenable: &str,
+        unopenable: Option<&str>,
         mut rejected: impl FnMut(String),
         mut responded: impl FnMut(MemberId, JoinResponse),
     ) -> Result<(), ServeError> {
         let request = async |address: &String| {
             let status = JoinerStatusReport {
-                unopenable: Some(unopenable.to_owned()),
+                unopenable: unopenable.map(str::to_owned),
                 member_in_epoch: None,
             };
             let response = self.request_join(&self.credentials, address, status).await;

@@ -1,4 +1,4 @@
-//! Nodes with several shards, while their number changes, and after stores were lost, damaged or rolled back.
+//! Nodes with several shards, while their number changes, and after their stores have failed.
 
 use std::fs;
 
