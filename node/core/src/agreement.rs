@@ -58,8 +58,8 @@ pub(crate) struct ConfigAgreement {
     forced_by: Option<Origin>,
     /// The version of the data directory. It is ahead of the cluster's while an upgrade is being finalized.
     directory_version: ClusterVersion,
-    /// The epoch of the last configuration that this node has refused, because it conflicts with its buckets.
-    refused_epoch: Option<RingEpoch>,
+    /// The epoch of the last configuration that this node has rejected, because it conflicts with its buckets.
+    rejected_epoch: Option<RingEpoch>,
 }
 
 /// An operator's request that waits for a decision.
@@ -90,7 +90,7 @@ impl ConfigAgreement {
             voting: PaxosDriver::new(stored.acceptor.as_ref(), config.epoch, cluster.now.mono),
             operator: None,
             forced_by: None,
-            refused_epoch: None,
+            rejected_epoch: None,
             directory_version: stored.directory_version.max(config.version),
         }
     }
@@ -212,7 +212,7 @@ impl ConfigAgreement {
             return halt_on_unreadable_config(cx, &error);
         }
         if !next && cx.cluster.conflicts_with_buckets(&config) {
-            if self.refused_epoch.replace(config.epoch) != Some(config.epoch) {
+            if self.rejected_epoch.replace(config.epoch) != Some(config.epoch) {
                 cx.out.emit_event(Event::RingFork { epoch: config.epoch });
             }
             return;
@@ -258,7 +258,7 @@ impl ConfigAgreement {
     ) {
         let config = &cx.cluster.config;
         self.directory_version = self.directory_version.max(config.version);
-        self.refused_epoch = None;
+        self.rejected_epoch = None;
         if let Some(origin) = self.forced_by.take() {
             cx.reply(origin, Response::RingChange(Box::new(status(cx))));
         }
@@ -284,11 +284,11 @@ impl ConfigAgreement {
         cx.reply(operator.origin, response);
     }
 
-    /// Returns the condition of a node that refuses its peers' configuration.
+    /// Returns the condition of a node that rejects its peers' configuration.
     pub(crate) fn health_condition(&self, cluster: &Cluster) -> Option<NodeCondition> {
-        let (name, epoch) = (cluster.member_name(cluster.me), self.refused_epoch?);
+        let (name, epoch) = (cluster.member_name(cluster.me), self.rejected_epoch?);
         let message = format!(
-            "{name} refuses ring {epoch}, whose buckets conflict with its own: some members have \
+            "{name} rejects ring {epoch}, whose buckets conflict with its own: some members have \
              run on restored copies. Stop those, remove them with quorate ring stage remove NODE \
              --dead and a forced commit, and add them again with empty data directories"
         );

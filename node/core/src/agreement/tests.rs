@@ -61,7 +61,7 @@ fn store_failure_stops_acknowledgements() {
 }
 
 #[test]
-fn config_that_would_lose_or_mix_up_buckets_is_refused() {
+fn config_that_would_lose_or_mix_up_buckets_is_rejected() {
     // A restored majority has continued from `snapshot`, and has not seen the bucket "mine".
     for (theirs, is_forced, is_adopted) in [
         (&[][..], false, false),

@@ -343,8 +343,11 @@ impl<'a> RowBuilder<'a> {
                     held.version_set().map(|state| self.hasher(cx).hash_version_set(&key, state));
             }
             RangeReadPurpose::Transfer { existing_hashes: held, skipped_placements, .. } => {
-                if format::is_marked_suspect(value) {
-                    self.note_corrupt_key(cx, &record_key()?);
+                // Only a strong key depends on a majority. Anti-entropy completes other suspect records.
+                if format::is_marked_suspect(value)
+                    && let Some(key) = record_key().filter(|key| is_strong_key(cx, key))
+                {
+                    self.note_corrupt_key(cx, &key);
                 }
                 let receiver_has = !held.is_empty()
                     && held.contains(&self.hasher(cx).hash_without_paxos_vote(store_key, value));

@@ -3,7 +3,7 @@
 //! Listings, queries, feeds, transfers and `verify` all use it. They differ in their [`RangeReadPurpose`],
 //! which says what the rows are, and in their [`EpochFence`].
 
-use std::{collections::BTreeSet, fmt};
+use std::{collections::BTreeMap, collections::BTreeSet, fmt};
 
 use bytes::Bytes;
 use quorate_model::{
@@ -290,7 +290,7 @@ pub struct LastToken {
     pub bytes: u64,
 }
 
-/// How many corrupt records [`MissingRanges`] lists one by one.
+/// How many corrupt records of a bucket [`MissingRanges`] lists one by one.
 const CORRUPT_KEYS_MAX: usize = 256;
 
 /// The records that the source of a transfer may lack although it has acknowledged them.
@@ -314,13 +314,19 @@ impl MissingRanges {
         self.gaps.extend(other.gaps);
         self.gaps.sort_unstable();
         self.gaps.dedup();
-        // A store may have any number of corrupt records, so many of them count as one range.
-        let is_key = |gap: &LostTokenRange| gap.first == gap.last;
-        if self.gaps.iter().filter(|gap| is_key(gap)).count() > CORRUPT_KEYS_MAX {
-            let keys: Vec<_> = self.gaps.extract_if(.., |gap| is_key(gap)).collect();
-            self.gaps.push(LostTokenRange::new(keys[0].first, keys[keys.len() - 1].last));
-            self.gaps.sort_unstable();
+        // A store may have any number of corrupt records, so many in one bucket count as one range.
+        let mut keys: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for key in self.gaps.extract_if(.., |gap| gap.first == gap.last) {
+            keys.entry(key.bucket).or_default().push(key);
         }
+        for keys in keys.into_values() {
+            if keys.len() > CORRUPT_KEYS_MAX {
+                self.gaps.push(LostTokenRange { last: keys[keys.len() - 1].last, ..keys[0] });
+            } else {
+                self.gaps.extend(keys);
+            }
+        }
+        self.gaps.sort_unstable();
     }
 }
 
