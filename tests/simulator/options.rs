@@ -1,8 +1,8 @@
 //! Everything that can differ between two runs, all drawn from the seed.
 //!
 //! An even seed gives a *mixed* run, which combines many features and classes of fault. An odd seed gives a
-//! *focused* run, which has few of them (see `swarm_testing`). No seed corrupts all copies of a key (see
-//! `nemesis`), so every failure of an oracle is a bug.
+//! *focused* run, which has few of them (see `swarm_testing`). No seed corrupts all copies of a key whose
+//! history is checked (see `nemesis`), so every failure of an oracle is a bug.
 
 mod base_cluster;
 mod data_dir_faults;

@@ -157,10 +157,12 @@ impl World {
         let mut losses = BTreeMap::new();
         for _ in 0..rng.between(1, 2) {
             let first = rng.index(count / nodes) * nodes;
+            let all = [Loss::Wiped, Loss::Restored, Loss::LogTail, Loss::AllBlocks];
+            // Often only whole directories are lost, so that no replica starts with a gap.
+            let kinds = &all[..*rng.pick(&[2, all.len()])];
             for shard in first..first + nodes {
-                let all = [Loss::Wiped, Loss::Restored, Loss::LogTail, Loss::AllBlocks];
                 if rng.chance(800_000) {
-                    losses.insert(shard, *rng.pick(&all));
+                    losses.insert(shard, *rng.pick(kinds));
                 }
             }
         }
