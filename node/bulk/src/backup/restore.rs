@@ -252,7 +252,18 @@ impl Restore {
         let here = cluster_instance_id(&default);
         let is_original = here.is_some() && here == manifest.cluster_instance_id();
         let is_recreated = !is_original && manifest.cluster == Manifest::cluster_id_text(client);
-        if is_recreated && manifest.access.is_none() && !self.allow_missing_grants {
+        let Some(current) =
+            access_rules::fetch_access_rules(self.storage.env, client, retry_for).await?
+        else {
+            return Ok(plan);
+        };
+        // A cluster gets its instance id when a bucket is changed. Until then, grants show that it is old.
+        let may_lack_grants = manifest.cluster_instance_id().is_some() || current.grants.is_empty();
+        if is_recreated
+            && may_lack_grants
+            && manifest.access.is_none()
+            && !self.allow_missing_grants
+        {
             return Err(BulkError::invalid(
                 "the backup holds no grants or revocations, but the credentials of its cluster are valid \
                  here, and would reach every bucket; nothing was restored. Repeat your `quorate access \
@@ -267,11 +278,6 @@ impl Restore {
                 "this backup holds no access rules. In a new cluster, repeat all grants and revocations \
                  before admitting clients".to_owned(),
             );
-            return Ok(plan);
-        };
-        let Some(current) =
-            access_rules::fetch_access_rules(self.storage.env, client, retry_for).await?
-        else {
             return Ok(plan);
         };
         let is_whole = self.buckets.is_empty() && self.name.is_none();
