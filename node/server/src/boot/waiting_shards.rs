@@ -2,8 +2,8 @@
 //!
 //! Such a shard runs no state machine and accepts no connection, so to its peers it is a member that is down.
 //! Its thread tells them why, and asks for their reports. A corrupt store is replaced only when
-//! [`check_rebuild_is_safe`] or an operator allows it. After any other error of its files, the store is opened
-//! again. An error that concerns the whole node stops it, as it does at the start.
+//! [`check_rebuild_is_safe`] or an operator allows it. After any other error of its files, the store is
+//! opened again. An error that concerns the whole node stops it, as it does at the start.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

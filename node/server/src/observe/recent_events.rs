@@ -28,7 +28,7 @@ use tokio::sync::watch;
 
 /// The maximum number of recent events that are kept.
 const EVENTS_MAX: usize = 256;
-/// The kinds of events that each shard of this node has. Only those of the first are kept.
+/// The kinds of events that each shard of this node has. Only those of the lead are kept.
 const SEEN_BY_EVERY_SHARD: [&str; 9] = [
     "membership",
     "moved",
