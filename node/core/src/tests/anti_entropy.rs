@@ -203,7 +203,9 @@ fn scrub_detects_corruption_and_starts_recovery() {
     let is_reported = |event: &Event| matches!(event, Event::Scrubbed { corrupt: 1, .. });
     assert!(fixture.events.iter().any(is_reported));
     let recovery = fixture.take_sent_messages(|message| match message {
-        Message::Fetch { request: Fetch { digest_threshold: None, .. }, .. } => Some(()),
+        Message::Fetch { request: Fetch { digest_threshold: Fetch::FOR_RECOVERY, .. }, .. } => {
+            Some(())
+        }
         _ => None,
     });
     assert!(!recovery.is_empty(), "other replicas may still have it");

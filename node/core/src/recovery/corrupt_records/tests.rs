@@ -24,7 +24,9 @@ const CORRUPT_BYTES: Bytes = Bytes::from_static(b"rotten");
 /// Takes the requests for full records that the node's recovery has sent.
 fn take_fetches(fixture: &mut Fixture) -> Vec<(MemberId, RpcId)> {
     fixture.take_sent_messages(|message| match message {
-        Message::Fetch { id, request: Fetch { digest_threshold: None, .. }, .. } => Some(*id),
+        Message::Fetch {
+            id, request: Fetch { digest_threshold: Fetch::FOR_RECOVERY, .. }, ..
+        } => Some(*id),
         _ => None,
     })
 }
