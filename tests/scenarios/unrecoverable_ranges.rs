@@ -63,7 +63,7 @@ impl GapFixture {
             if let Some((key, _)) = fixture.records(node).pop() {
                 fixture.key = RecordKey::parse_store_key(&key).unwrap();
                 fixture.replicas.push(node);
-            } else {
+            } else if node < 5 {
                 fixture.gateway = node;
             }
         }

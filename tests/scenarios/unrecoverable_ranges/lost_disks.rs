@@ -119,14 +119,20 @@ fn new_owner_reports_key_whose_only_copy_is_corrupt() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn only_member_reports_loss_of_its_store() {
+fn only_member_reports_loss_of_its_last_commits() {
     let mut options = Options::fault_free(86);
     options.nodes = 1;
     let mut fixture = GapFixture::with_cluster(TestCluster::with_options(options), Mode::Lww, 1);
-    fixture.cluster.world.crash(0, None);
-    fixture.cluster.world.start_without_store(0);
-    fixture.expect_never_absent(5);
-    let nodes = fixture.expect_loss(1);
+    // The store loses its last commits, which are empty here, and the copy of its metadata.
+    let world = &mut fixture.cluster.world;
+    world.processes[0].disk.commit_synced(&[], 300);
+    world.processes[0].disk.corrupt_journal();
+    world.crash(0, None);
+    world.start(0);
+    fixture.expect_never_absent(8);
+    let nodes = fixture.nodes_with_loss();
+    assert_eq!(nodes.len(), 1);
+    fixture.list().unwrap_err();
     fixture.accept_loss(&nodes);
-    fixture.expect_no_loss(&[]);
+    fixture.expect_no_loss(&["old"]);
 }
