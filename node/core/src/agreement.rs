@@ -58,7 +58,7 @@ pub(crate) struct ConfigAgreement {
     forced_by: Option<Origin>,
     /// The version of the data directory. It is ahead of the cluster's while an upgrade is being finalized.
     directory_version: ClusterVersion,
-    /// The epoch of the last configuration that this node has rejected, because it conflicts with its buckets.
+    /// The epoch of the last configuration that was rejected, because it conflicts with this node's buckets.
     rejected_epoch: Option<RingEpoch>,
 }
 

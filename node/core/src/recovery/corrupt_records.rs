@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use quorate_dynamo::get::ReadOp;
+use quorate_model::storage::lost_range::is_in_lost_range;
 use quorate_runtime::{
     context::Cx,
     effect::observability_event::Event,
@@ -40,7 +41,10 @@ pub(crate) fn recover(
         return;
     }
     if is_hint || matches!(corruption, Corruption::Unreadable(_)) {
-        totals.found += u64::from(!cx.replica.is_key_unrecoverable(record_key));
+        // An absent key in a lost range is no sign of a failing disk.
+        let is_lost =
+            is_in_lost_range(cx.copies().lost_ranges(), record_key.bucket, record_key.token);
+        totals.found += u64::from(!is_lost && !cx.replica.is_key_unrecoverable(record_key));
         // A lost range (gap) is reported once instead of per key, because it may contain any number of keys.
         if is_hint || !cx.copies().has_gap_at(record_key) {
             cx.out.emit_event(Event::CorruptRecord { key: record_key.clone() });

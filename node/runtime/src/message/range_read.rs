@@ -3,7 +3,10 @@
 //! Listings, queries, feeds, transfers and `verify` all use it. They differ in their [`RangeReadPurpose`],
 //! which says what the rows are, and in their [`EpochFence`].
 
-use std::{collections::BTreeMap, collections::BTreeSet, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use bytes::Bytes;
 use quorate_model::{
