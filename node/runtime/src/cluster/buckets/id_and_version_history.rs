@@ -69,8 +69,8 @@ impl Catalogue {
             let ids = [index.id, index.id | BucketId::SORTED_BUCKET_FLAG];
             ids.iter().all(|id| earlier.info(BucketId(*id)).is_none())
         });
-        let is_same_cluster =
-            earlier.id_counters.is_empty() || self.incarnation == earlier.incarnation;
+        let is_same_cluster = earlier.id_counters.is_empty()
+            || earlier.incarnation.is_none_or(|it| self.incarnation == Some(it));
         earlier.last_forced_ring_change_epoch() < self.last_forced_ring_change_epoch()
             || (has_all_ids && agrees_on_buckets && agrees_on_indexes && is_same_cluster)
     }
