@@ -14,8 +14,9 @@ use quorate_sim::{
 };
 use quorate_store::memory::DiskImage;
 use quorate_wire::{
-    BucketChange, BucketOptions, ErrorCode, GetRequest, KeysRequest, Mode, Request, Response,
-    RingRequest, WaitRequest, WatchedRead, WriteReply, WriteRequest,
+    BucketChange, BucketOptions, ErrorCode, GetRequest, KeysRequest, MaintenanceReply,
+    MaintenanceRequest, Mode, Request, Response, RingRequest, WaitRequest, WatchedRead, WriteReply,
+    WriteRequest,
 };
 
 const BUCKET: &str = "b0";
@@ -67,6 +68,28 @@ fn wipe(cluster: &mut TestCluster, node: usize) {
     cluster.world.start(node);
 }
 
+fn version_floor(cluster: &TestCluster) -> Option<u64> {
+    Catalogue::from_bytes(&cluster.config().buckets).ok()?.find(BUCKET).ok()?.info.version_floor
+}
+
+/// Accepts the losses that the nodes report, of which there must be some.
+fn accept_losses(cluster: &mut TestCluster, nodes: &[usize]) {
+    let mut accept = |node: usize, ranges| {
+        let name = cluster.world.processes[node].name.clone();
+        let request = MaintenanceRequest::AcceptLoss { node: name, ranges };
+        match cluster.request(node, request.with_timeout(TIMEOUT_MS), TIMEOUT_MS) {
+            Some(Response::Maintenance(MaintenanceReply::AcceptLoss(report))) => report.lost,
+            other => panic!("{other:?}"),
+        }
+    };
+    let lost: Vec<_> = nodes.iter().flat_map(|node| accept(*node, Vec::new())).collect();
+    assert!(!lost.is_empty());
+    for node in nodes {
+        accept(*node, lost.clone());
+    }
+    cluster.wait(10_000);
+}
+
 #[test]
 fn fencing_tokens_increase_after_home_site_loss() {
     let mut options = Options::fault_free(57);
@@ -98,7 +121,9 @@ fn fencing_tokens_increase_after_majority_rebuild() {
     wipe(&mut cluster, nodes[1]);
     cluster.wait(100);
     cluster.world.start(nodes[2]);
-    cluster.wait(60_000);
+    cluster.wait(30_000);
+    assert!(Some(before) < version_floor(&cluster));
+    accept_losses(&mut cluster, &nodes);
     assert!(before < next_token(&mut cluster, nodes[2]));
 }
 
@@ -134,27 +159,27 @@ fn fencing_tokens_increase_after_leaving_owner_loses_disk() {
     let before = next_token(&mut cluster, nodes[0]);
     leave_and_wipe(&mut cluster, &nodes);
     cluster.wait_until_settled();
+    cluster.wait(1_000);
+    accept_losses(&mut cluster, &nodes[1..]);
     assert!(before < next_token(&mut cluster, nodes[1]));
 }
 
-/// The new owner assigns the version at once, but cannot acknowledge the write until the ring change ends.
 #[test]
-fn fencing_token_assigned_in_switched_phase_exceeds_lost_ones() {
+fn new_owner_of_lost_key_assigns_no_fencing_token_in_switched_phase() {
     let (mut cluster, nodes) = with_replicas(1);
     let before = next_token(&mut cluster, nodes[0]);
     leave_and_wipe(&mut cluster, &nodes);
     while cluster.config().phase == Phase::Moving {
         cluster.world.step();
     }
-    let catalogue = Catalogue::from_bytes(&cluster.config().buckets).ok();
-    let floor = catalogue.and_then(|all| all.find(BUCKET).ok()?.info.version_floor);
+    let floor = version_floor(&cluster);
     // Pausing the leaving node holds the ring change in `Switched`.
     cluster.world.pause(nodes[0]);
     cluster.wait(50);
     let serial = start_put(&mut cluster, nodes[1]);
     cluster.wait(50);
     cluster.world.resume(nodes[0]);
-    assert!(Some(before) < await_put(&mut cluster, serial).version);
+    assert!(matches!(cluster.await_admin(serial), Some(Response::Error(_))));
     assert!(Some(before) < floor, "{floor:?}");
 }
 
@@ -170,8 +195,7 @@ fn switch_of_rings_raises_version_floor_without_known_loss() {
     while cluster.config().phase == Phase::Moving {
         cluster.world.step();
     }
-    let catalogue = Catalogue::from_bytes(&cluster.config().buckets).ok();
-    let floor = catalogue.and_then(|all| all.find(BUCKET).ok()?.info.version_floor);
+    let floor = version_floor(&cluster);
     assert!(Some(before) < floor, "{floor:?}");
 }
 
