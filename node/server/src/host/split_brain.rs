@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::Host;
 use crate::{access::user::User, net::peer_link::Link};
 
-/// How long a cluster or a process counts as young. An earlier cluster would connect within seconds.
+/// How long after bootstrap a cluster counts as young. An earlier cluster would connect within seconds.
 const NEW_CLUSTER_AGE_MAX: Duration = Duration::from_mins(10);
 /// How long a claim remains a health condition after it was last made.
 const SPLIT_BRAIN_ALERT_TTL: Duration = Duration::from_mins(1);
@@ -27,7 +27,6 @@ const SPLIT_BRAIN_ALERT_TTL: Duration = Duration::from_mins(1);
 pub(crate) struct SplitBrainState {
     address: String,
     bootstrap_info: BootstrapInfo,
-    started: Instant,
     /// The time and the witness of the last claim that has not stopped this node.
     last_claim: Mutex<Option<(Instant, String)>>,
 }
@@ -72,15 +71,8 @@ pub(crate) enum SelfEvictionReason {
 }
 
 impl SplitBrainState {
-    pub(crate) fn new(address: String, bootstrap_info: BootstrapInfo) -> Self {
-        Self { address, bootstrap_info, started: Instant::now(), last_claim: Mutex::new(None) }
-    }
-
-    /// True if the claim of a node outside the ring stops this one. Any node certificate can make a claim, so
-    /// it counts only shortly after a cluster may have been duplicated: by its bootstrap, or by the start of
-    /// a sole member from an old copy of its machine.
-    fn believes_outsider(&self, is_alone: bool, now: Instant, now_ms: u64) -> bool {
-        self.is_newly_bootstrapped(now_ms) || is_alone && now < self.started + NEW_CLUSTER_AGE_MAX
+    pub(crate) const fn new(address: String, bootstrap_info: BootstrapInfo) -> Self {
+        Self { address, bootstrap_info, last_claim: Mutex::new(None) }
     }
 
     fn is_newly_bootstrapped(&self, now_ms: u64) -> bool {
@@ -111,8 +103,8 @@ impl Host {
     }
 
     /// Returns true if `hello` claims that this node belongs to an earlier cluster. The node then stops if
-    /// `caller` is an initial member, or while it believes outsiders. Otherwise, or after `--keep-cluster`,
-    /// it only raises a warning. The first shard decides for the node.
+    /// its cluster is young or has one member, or if `caller` is an initial member of it. Otherwise, or after
+    /// `--keep-cluster`, it only raises a warning. The first shard decides for the node.
     pub(crate) fn detect_second_cluster(
         &self,
         name: &str,
@@ -132,14 +124,12 @@ impl Host {
         // Different names can have the same id.
         let is_initial_member = kind == EarlierClusterReporterKind::InitialMember
             && config.member(id).is_some_and(|member| member.name == name);
-        let now_ms = self.clock.now().wall_ms;
-        let is_young = self.split_brain.is_newly_bootstrapped(now_ms);
+        let is_young = self.split_brain.is_newly_bootstrapped(self.clock.now().wall_ms);
         let is_alone = config.voters.len() == 1;
         let witness = format!("node {name:?} (certificate {credential}) at {from}");
         if self.shard() == Shard::FIRST
             && !self.split_brain.bootstrap_info.keeps_cluster
-            && (is_initial_member
-                || self.split_brain.believes_outsider(is_alone, Instant::now(), now_ms))
+            && (is_initial_member || is_young || is_alone)
         {
             self.stop_with_self_eviction(SelfEvictionReason::SecondCluster(EarlierClusterClaim {
                 witness,
@@ -203,22 +193,5 @@ impl Host {
         self.apply_inputs_and_send_outputs(|inner, now| {
             inner.node.confirm_peer_address(now, peer, &hello.address);
         });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn outsider_stops_a_node_only_after_a_bootstrap_or_the_start_of_a_sole_member() {
-        let info = BootstrapInfo { at_ms: Some(0), keeps_cluster: false };
-        let state = SplitBrainState::new(String::new(), info);
-        let believes = |is_alone, process_minutes, cluster_minutes: u64| {
-            let now = state.started + Duration::from_mins(process_minutes);
-            state.believes_outsider(is_alone, now, cluster_minutes * 60_000)
-        };
-        assert!(believes(false, 9, 9) && believes(true, 9, 60));
-        assert!(!believes(false, 9, 60) && !believes(true, 10, 60));
     }
 }
