@@ -23,6 +23,9 @@ const REQUESTED_VERSION_FLOOR_MAX: u64 = 4_000_000_000_000_000;
 const FAILURES_SHOWN: usize = 10;
 
 /// Restore the buckets of a backup into this cluster.
+///
+/// A restore of all buckets, and any restore into a cluster that replaces a lost one, first applies the
+/// backup's revocations. Users who have a grant only in the backup may then need --grants.
 #[derive(Debug, clap::Args)]
 #[expect(clippy::struct_excessive_bools, reason = "they are command-line flags")]
 pub(crate) struct RestoreArgs {

@@ -27,7 +27,7 @@ use crate::{
     failure::Failure,
     help_examples::examples,
     terminal::{
-        output::CommandOutput,
+        output::{CommandOutput, print_to_stderr},
         table::{Column::Left, format_table},
     },
 };
@@ -151,20 +151,22 @@ fn is_revoked(rules: &AccessRules, subject: &Subject) -> bool {
     }
 }
 
-/// Rejects a name or id that is known neither here nor in the cluster. If it is mistyped, its revocation
-/// would succeed, and lock nobody out.
-async fn check_is_known(client: &Client, subject: &Subject) -> Result<(), Failure> {
-    if issued_credentials::was_issued_here(subject) {
-        return Ok(());
-    }
-    let AccessReply { rules, in_use, .. } = client.admin().access().await?;
-    let is_known = match subject {
+/// True if this machine or the cluster has seen the name or id. Otherwise it may be mistyped.
+fn is_known(AccessReply { rules, in_use, .. }: &AccessReply, subject: &Subject) -> bool {
+    let is_used = match subject {
         Subject::User(name) => {
             rules.grants.contains_key(name) || in_use.iter().any(|used| used.user == *name)
         }
         Subject::Credential(id) => in_use.iter().any(|used| used.id == *id),
     };
-    if is_known || is_revoked(&rules, subject) {
+    is_used || is_revoked(rules, subject) || issued_credentials::was_issued_here(subject)
+}
+
+/// Rejects an unknown name or id. If it is mistyped, its revocation would succeed, and lock nobody out.
+async fn check_is_known(client: &Client, subject: &Subject) -> Result<(), Failure> {
+    if issued_credentials::was_issued_here(subject)
+        || is_known(&client.admin().access().await?, subject)
+    {
         return Ok(());
     }
     let advice = match subject {
@@ -223,6 +225,13 @@ impl AccessCommand {
                 let grant = Grant { read: read.clone(), write: write.clone() };
                 let is_upgrading =
                     client.admin().status().await?.cluster_version < ClusterVersion::V5;
+                let known = client.admin().access().await?;
+                if !is_known(&known, &Subject::User(name.clone())) {
+                    print_to_stderr(&format!(
+                        "note: {name} has no connection, and no credential from this machine. If it has \
+                         one already, check the spelling: a user without a grant reaches every bucket"
+                    ));
+                }
                 let change = AccessChange::Grant { user: name.clone(), grant };
                 let reply = client.admin().change_access(change).await?;
                 require_confirmed(&format!("grant to {name}"), &reply.unconfirmed, "stop them")?;

@@ -114,9 +114,13 @@ impl AccessRestorePlan {
                 && existing != Some(grant)
                 && !(must_confine && *grant == Grant::default())
             {
-                plan.warnings.push(format!(
-                    "the grant of {user} differs from the backup; use --grants to restore it"
-                ));
+                plan.warnings.push(if must_confine {
+                    format!("{user} reaches no bucket here; use --grants to restore its grant")
+                } else {
+                    format!(
+                        "the grant of {user} differs from the backup; use --grants to restore it"
+                    )
+                });
             }
         }
         plan
