@@ -150,7 +150,7 @@ impl DevArgs {
             // would bridge the sides.
             DevNetwork::read_network_state(&self.dir)?.save_and_await_reload().await?;
             node.spawn()?;
-            node.wait_ready().await
+            node.wait_ready(0).await
         };
         if let Err(failure) = started.await {
             // Ignore cleanup errors, and report the original failure.
@@ -263,7 +263,7 @@ impl DevArgs {
             rollback.started.push(node.clone());
         }
         for node in &nodes {
-            node.wait_ready().await?;
+            node.wait_ready(nodes.len() - 1).await?;
         }
         Ok(ReadyCluster { nodes, took: began.elapsed(), was_running })
     }

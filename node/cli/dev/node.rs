@@ -25,6 +25,8 @@ use crate::failure::Failure;
 
 /// The maximum time for a node to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The additional time for each other node that starts on this machine meanwhile. All connect to each other.
+const READY_TIMEOUT_PER_NODE: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum time for a node to stop, before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -248,10 +250,12 @@ impl DevNode {
         Ok(())
     }
 
-    pub(super) async fn wait_ready(&self) -> Result<(), Failure> {
+    pub(super) async fn wait_ready(&self, other_nodes: usize) -> Result<(), Failure> {
         const PID_LOOKUP_FAILURES_MAX: u32 = 50;
         let mut misses = 0;
-        let deadline = Instant::now() + READY_TIMEOUT;
+        let limit =
+            READY_TIMEOUT + READY_TIMEOUT_PER_NODE * u32::try_from(other_nodes).unwrap_or(0);
+        let deadline = Instant::now() + limit;
         while Instant::now() < deadline {
             if self.is_ready() {
                 return Ok(());
@@ -269,7 +273,7 @@ impl DevNode {
         let message = format!(
             "{} is not ready after {} s{}; see {}",
             self.name,
-            READY_TIMEOUT.as_secs(),
+            limit.as_secs(),
             error.map_or_default(|line| format!(": {line}")),
             self.log_path()
         );
@@ -319,7 +323,7 @@ impl DevNode {
                         self.spawn()?;
                     }
                 }
-                self.wait_ready().await
+                self.wait_ready(0).await
             }
             "stop" => running().and_then(|_| self.terminate("TERM")),
             "kill" => running().and_then(|_| self.terminate("KILL")),

@@ -6,7 +6,7 @@
 use std::{
     iter::{repeat, repeat_n},
     net::SocketAddr,
-    sync::{Arc, Once},
+    sync::{Arc, LazyLock, Once},
     time::Duration,
 };
 
@@ -53,6 +53,7 @@ use crate::{
 /// How long a joining node keeps retrying until a member responds.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long a node whose store cannot be opened waits for the responses of the members.
 const UNOPENABLE_STORE_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a node that has joined but owns no partitions yet checks that the cluster still knows it.
@@ -175,6 +176,11 @@ pub(super) fn is_certificate_error(error: &quinn::ConnectionError) -> bool {
     (0x100..0x200).contains(&code)
 }
 
+/// Lets `endpoint` tell its peers that their connections are closed, before its runtime may end.
+async fn send_close_frames(endpoint: &Endpoint) {
+    let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
+}
+
 impl Joiner {
     /// Asks all members once, and passes each response to `responded`. Blocks for
     /// at most [`UNOPENABLE_STORE_REPLY_TIMEOUT`]. For `unopenable`, see [`JoinerStatusReport`]. `rejected`
@@ -185,18 +191,22 @@ impl Joiner {
         mut rejected: impl FnMut(String),
         mut responded: impl FnMut(MemberId, JoinResponse),
     ) -> Result<(), ServeError> {
-        let request = async |address: &String| {
-            let status = JoinerStatusReport {
-                unopenable: unopenable.map(str::to_owned),
-                member_in_epoch: None,
-            };
-            let response = self.request_join(&self.credentials, address, status).await;
-            response.map_err(|error| (address.clone(), error))
-        };
-        let members = self.seed_addresses.iter();
         let runtime = Builder::new_current_thread().enable_all().build();
         runtime.map_err(ServeError::Start)?.block_on(async {
-            let mut pending: FuturesUnordered<_> = members.map(request).collect();
+            let Ok(endpoint) = self.open_endpoint() else {
+                return;
+            };
+            let request = async |address: &String| {
+                let status = JoinerStatusReport {
+                    unopenable: unopenable.map(str::to_owned),
+                    member_in_epoch: None,
+                };
+                let response =
+                    self.request_join_from(&endpoint, &self.credentials, address, status);
+                response.await.map_err(|error| (address.clone(), error))
+            };
+            let mut pending: FuturesUnordered<_> =
+                self.seed_addresses.iter().map(request).collect();
             let deadline = Instant::now() + UNOPENABLE_STORE_REPLY_TIMEOUT;
             while let Ok(Some(response)) = timeout_at(deadline, pending.next()).await {
                 match response {
@@ -209,6 +219,8 @@ impl Joiner {
                     Err(_) => {}
                 }
             }
+            drop(pending);
+            send_close_frames(&endpoint).await;
         });
         Ok(())
     }
@@ -277,11 +289,25 @@ impl Joiner {
         address: &str,
         status: JoinerStatusReport,
     ) -> Result<(Responder, JoinResponse), JoinError> {
+        let endpoint = self.open_endpoint()?;
+        let response = self.request_join_from(&endpoint, credentials, address, status).await;
+        send_close_frames(&endpoint).await;
+        response
+    }
+
+    /// Like [`Self::request_join`]. Concurrent requests share an `endpoint`, whose buffers take 13 MB.
+    async fn request_join_from(
+        &self,
+        endpoint: &Endpoint,
+        credentials: &Credentials,
+        address: &str,
+        status: JoinerStatusReport,
+    ) -> Result<(Responder, JoinResponse), JoinError> {
         // A slow lookup must not use up the time for the handshake.
         let resolved = Resolver::system().wait_for_address(address).await;
         resolved.map_err(ConnectFailure::Dns)?;
         self.check_reachable_from(address)?;
-        let pending = Box::pin(self.exchange_join_frames(credentials, address, status));
+        let pending = Box::pin(self.exchange_join_frames(endpoint, credentials, address, status));
         timeout(HANDSHAKE_TIMEOUT, pending)
             .await
             .unwrap_or_else(|_| Err(ConnectFailure::timed_out(address).into()))
@@ -310,6 +336,7 @@ impl Joiner {
 
     async fn exchange_join_frames(
         &self,
+        endpoint: &Endpoint,
         credentials: &Credentials,
         address: &str,
         status: JoinerStatusReport,
@@ -320,9 +347,8 @@ impl Joiner {
         {
             return std::future::pending().await;
         }
-        let endpoint = self.open_endpoint()?;
         let dial = credentials.client_config(Alpn::Peer, None)?;
-        let connection = connect(&endpoint, &dial, address).await?;
+        let connection = connect(endpoint, &dial, address).await?;
         let certificate = User::from_connection(&connection)?;
         let (mut send, recv) = connection.open_bi().await?;
         let mut frames = FrameStream::new(recv);
@@ -341,7 +367,6 @@ impl Joiner {
         write_frame(&mut send, kind::JOIN, &request).await?;
         let response = frames.receive_one().await?;
         connection.close(quic_close_code(close::SHUTDOWN), b"done");
-        endpoint.wait_idle().await;
         match response.kind {
             kind::JOIN_RESPONSE => {
                 let response: JoinResponse = decode_body(&response.body)?;
@@ -388,6 +413,7 @@ impl Joiner {
     /// Until this node's cluster has formed, asks the configured members for their initial ring, and stops
     /// the node if they belong to a cluster with another one.
     pub(crate) async fn check_initial_members(self: Arc<Self>, host: Arc<Host>) {
+        let endpoint = &LazyLock::new(|| self.open_endpoint());
         let count = self.seed_addresses.len();
         let (this, host, first_rejection) = (&self, &host, &Once::new());
         let ask = |(at, pause): (usize, Duration)| async move {
@@ -399,8 +425,12 @@ impl Joiner {
             if host.has_cluster_formed() {
                 return true;
             }
+            let Ok(endpoint) = &**endpoint else {
+                return true;
+            };
             let (address, status) = (&this.seed_addresses[at], JoinerStatusReport::default());
-            let response = this.request_join(&host.credentials(), address, status).await;
+            let response =
+                this.request_join_from(endpoint, &host.credentials(), address, status).await;
             if let Err(JoinError::OldCluster(error)) = &response {
                 first_rejection
                     .call_once(|| tracing::error!("this node cannot serve yet: {error}"));
@@ -411,11 +441,14 @@ impl Joiner {
             })
         };
         let at_once = count.clamp(1, INITIAL_MEMBERS_CHECKS_AT_ONCE);
-        // Each request costs a handshake, and a node may wait for the other initial members for hours.
+        // Each request costs a handshake, and a node may wait for the other initial members for hours. A large
+        // cluster needs its handshakes to form, so it pauses longer after the first round.
+        let slowdown = u32::try_from(count.div_ceil(at_once)).unwrap_or(1);
         let rounds =
             (1..INITIAL_MEMBERS_PAUSE_FACTOR_MAX).flat_map(|round| repeat_n(round, at_once));
         let factors = rounds.chain(repeat(INITIAL_MEMBERS_PAUSE_FACTOR_MAX));
-        let pauses = factors.map(|factor| INITIAL_MEMBERS_CHECK_PAUSE * factor);
+        let pauses =
+            factors.map(|factor| INITIAL_MEMBERS_CHECK_PAUSE * (1 + (factor - 1) * slowdown));
         let mut turns =
             stream::iter((0..count).cycle().zip(pauses)).map(ask).buffer_unordered(at_once);
         while turns.next().await == Some(false) {}
