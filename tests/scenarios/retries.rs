@@ -673,6 +673,16 @@ fn slow_clock_does_not_report_new_op_id_as_forgotten() {
     assert_eq!(rejection.limit, Some(Limit::ClocksCompared));
 }
 
+/// To a slow clock, the id seems to lie in the future, and so to have no date. Another node can use its date,
+/// so the error must let the client try again.
+#[test]
+fn slow_clock_does_not_end_the_retries_of_a_dated_lww_write() {
+    let mut key = RetryFixture::new(Mode::Lww, 0);
+    key.restart_with_skewed_clocks(-13_000);
+    let write = WriteRequest { w: Some(1), ..key.uuid_v7_write(0, 1) };
+    assert_eq!(key.resend(&write).unwrap_err().limit, Some(Limit::ClocksCompared));
+}
+
 #[test]
 fn increment_on_fast_clock_takes_time_from_op_id() {
     let mut key = RetryFixture::new(Mode::Counter, 0);

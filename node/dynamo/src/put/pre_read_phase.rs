@@ -130,7 +130,9 @@ impl WritePreparation {
                 {
                     return NextWriteStep::Apply(PreReadResult(Some(seen), gc_epoch));
                 }
-                if !may_be_applied_twice(write) {
+                // A wrong clock may have hidden the write's date. Without the cluster's time, the next step
+                // rejects the write, with an error that lets the client retry.
+                if !may_be_applied_twice(write) && !write.timing.lacks_cluster_time() {
                     return NextWriteStep::Fail(errors::retry_unverified_error(write));
                 }
                 let gc_epoch = cx.replica.gc_epoch(write.record_key.token);
