@@ -36,6 +36,7 @@ struct CorruptRecord {
     corrupt_bytes: Option<Bytes>,
     /// Whether the record was in a lost block. It may then rightly stay absent after the refill.
     was_in_gap: bool,
+    corrupted_at: u64,
     repaired_at: u64,
 }
 
@@ -162,6 +163,7 @@ impl World {
         let record = CorruptRecord {
             corrupt_bytes: self.processes[node].disk.synced(Table::Objects, &key.store_key()),
             was_in_gap,
+            corrupted_at: self.now,
             repaired_at: NOT_REPAIRED,
         };
         self.corruptions[node].records.insert(key, record);
@@ -224,6 +226,7 @@ impl World {
                         let record = CorruptRecord {
                             corrupt_bytes: Some(bytes),
                             was_in_gap: true,
+                            corrupted_at: now,
                             repaired_at: NOT_REPAIRED,
                         };
                         corruption.records.insert(key, record);
@@ -292,6 +295,22 @@ impl World {
         since: u64,
     ) -> bool {
         exempt_if(self.is_corrupt(node, key, since), guarantee, "a copy was corrupted")
+    }
+
+    /// Like [`Self::exempts_copy`], but only for a fault that struck this record after the node lost a data
+    /// directory at `lost_at`. That loss itself explains nothing.
+    pub(super) fn exempts_copy_in_new_directory(
+        &self,
+        guarantee: &'static str,
+        node: usize,
+        key: u32,
+        lost_at: u64,
+        since: u64,
+    ) -> bool {
+        let record = self.corruptions[node].records.get(&self.layout.record_keys[index_of(key)]);
+        let is_corrupt =
+            record.is_some_and(|it| lost_at < it.corrupted_at && since <= it.repaired_at);
+        exempt_if(is_corrupt, guarantee, "a copy in the current directory was corrupted")
     }
 
     /// Returns whether a fault may have destroyed a node's copy of a write before it was acknowledged. A hint

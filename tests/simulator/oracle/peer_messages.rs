@@ -577,6 +577,12 @@ impl World {
                     continue;
                 }
             }
+            // A write keeps the unchanged chunks of a record, and so also a corrupt one.
+            let lost_at = self.message_oracle.lost_at.get(&holder).copied().unwrap_or(0);
+            let (guarantee, started) = (replica_acks::GUARANTEE, self.history.op(index).started);
+            if self.exempts_copy_in_new_directory(guarantee, holder, key, lost_at, started) {
+                continue;
+            }
             let coordinator = &self.processes[node].name;
             return Err(replica_acks::counted_lost_copy(coordinator, key, name, self.now));
         }
@@ -627,13 +633,12 @@ impl World {
         };
         let again = self.message_oracle.lost_at.get(&node);
         let again = again.is_some_and(|again| lost.at <= *again);
-        let is_exempt = || {
-            exempt_if(again, rebuild_completeness::GUARANTEE, "the directory was lost again")
-                || exempt_if(
-                    lost.ring_hash != before.ring.hash(),
-                    rebuild_completeness::GUARANTEE,
-                    "the ring has changed since the loss",
-                )
+        let is_exempt = |key| {
+            let guarantee = rebuild_completeness::GUARANTEE;
+            let has_new_ring = lost.ring_hash != before.ring.hash();
+            exempt_if(again, guarantee, "the directory was lost again")
+                || exempt_if(has_new_ring, guarantee, "the ring has changed since the loss")
+                || self.exempts_copy_in_new_directory(guarantee, node, key, lost.at, self.now)
         };
         let owned = |key: u32| self.layout.owners[index_of(key)].contains(&node);
         let mut owned_by: BTreeSet<u32> =
@@ -658,7 +663,7 @@ impl World {
             };
             let mut others = others.filter(intact);
             if let Some(other) = others.find(|other| self.holds_write(**other, index))
-                && !is_exempt()
+                && !is_exempt(op.key)
             {
                 let name = &self.processes[node].name;
                 let other = &self.processes[*other].name;
