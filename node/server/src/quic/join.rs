@@ -441,8 +441,8 @@ impl Joiner {
             })
         };
         let at_once = count.clamp(1, INITIAL_MEMBERS_CHECKS_AT_ONCE);
-        // Each request costs a handshake, and a node may wait for the other initial members for hours. A large
-        // cluster needs its handshakes to form, so it pauses longer after the first round.
+        // Each request costs a handshake, and a node may wait for the other initial members for hours.
+        // A large cluster needs its handshakes to form, so it pauses longer after the first round.
         let slowdown = u32::try_from(count.div_ceil(at_once)).unwrap_or(1);
         let rounds =
             (1..INITIAL_MEMBERS_PAUSE_FACTOR_MAX).flat_map(|round| repeat_n(round, at_once));
