@@ -86,6 +86,36 @@ fn strong_write_on_lost_disk_and_corrupt_block_is_not_lost_silently() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
+fn strong_write_on_dead_node_and_corrupt_record_is_not_lost_silently() {
+    let mut options = Options::fault_free(86);
+    options.limits.cache_bytes_max = 0;
+    let mut fixture = GapFixture::with_cluster(TestCluster::with_options(options), Mode::Strong, 3);
+    let [corrupt, dead, behind] = fixture.replicas[..] else { panic!("three replicas") };
+    fixture.cluster.world.crash(behind, None);
+    fixture.cluster.wait(5_000);
+    fixture.put("k", "new").unwrap();
+    fixture.cluster.world.crash(dead, None);
+    fixture.corrupt_record(corrupt);
+    fixture.cluster.world.start(behind);
+    fixture.cluster.wait(15_000);
+    fixture.change_ring(NodeChange::Remove, &[dead]);
+    // A node that is down holds up the removal, so that the reads start a recovery among the old owners.
+    let is_bystander = |node: &usize| *node != fixture.gateway && !fixture.replicas.contains(node);
+    let bystander = (0..5).find(is_bystander).unwrap();
+    fixture.cluster.world.crash(bystander, None);
+    for _ in 0..3 {
+        fixture.get().unwrap_err();
+        fixture.cluster.wait(1_000);
+    }
+    fixture.cluster.world.start(bystander);
+    fixture.cluster.wait(10_000);
+    let nodes = fixture.expect_loss(2);
+    fixture.accept_loss(&nodes);
+    fixture.expect_no_loss(&["old"]);
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
 fn new_owner_reports_range_whose_only_source_has_lost_its_disk() {
     let mut fixture = GapFixture::new(Mode::Siblings, 1);
     let source = fixture.replicas[0];

@@ -5,8 +5,9 @@
 //! state among them replaces the record. During a ring change, the owners that serve reads suffice, because
 //! every proposer is one of them, and promises and accepts locally first.
 //!
-//! The recovery is impossible if there is no other owner, or if another one has lost the record too. The node
-//! then opens a gap of one token, which `lost_range_refill` reports as a loss and lets an operator accept.
+//! The recovery is impossible if there is no other owner, if another one has lost the record too, or if this
+//! node and the dead owners may have been the majority that accepted a write. The node then opens a gap of
+//! one token, which `lost_range_refill` reports as a loss and lets an operator accept.
 
 use std::time::Duration;
 
@@ -55,17 +56,21 @@ pub(crate) struct RecoveryOp {
 }
 
 impl RecoveryOp {
-    /// Starts a recovery. `None` if this node may not vote, is the only owner, or cannot reach another.
+    /// Starts a recovery. `None` if this node may not vote, or if the other owners are unreachable or too few.
     pub(crate) fn start(cx: &mut Cx<'_>, handle: OpHandle, record_key: RecordKey) -> Option<Self> {
         let corruption_id = cx.replica.corruption_id(&record_key)?;
-        let mut others = cx.cluster.owners(&record_key);
-        others.retain(|node| *node != cx.cluster.me && !cx.cluster.config.dead.contains(node));
+        let owners = cx.cluster.owners(&record_key);
+        let (dead, mut others): (Vec<MemberId>, Vec<MemberId>) =
+            owners.iter().partition(|node| cx.cluster.config.dead.contains(node));
+        others.retain(|node| *node != cx.cluster.me);
         if !cx.may_vote_in_paxos(&record_key)
             || !others.iter().all(|node| cx.cluster.can_reach(*node))
         {
             return None;
         }
-        if others.is_empty() {
+        // If the dead alone are a majority, the operator has accepted the loss with the plan.
+        let completes_majority = owners.contains(&cx.cluster.me) && dead.len() == owners.len() / 2;
+        if others.is_empty() || completes_majority {
             open_gap(cx, &record_key);
             return None;
         }
