@@ -310,6 +310,9 @@ impl World {
     }
 
     fn may_open_gap(&self, replicas: &ReplicaLocator, node: usize, gap: LostTokenRange) -> bool {
+        if replicas.affects_strong_bucket(gap) && !self.dead_members().is_empty() {
+            return false;
+        }
         let overlaps = |other: &LostTokenRange| overlap(gap, *other);
         // Look at the keys of all nodes, because a gap also makes absent keys unreadable.
         (0..self.processes.len()).all(|other| {
@@ -323,8 +326,8 @@ impl World {
     /// Returns whether all other replicas of a record are intact, and no write depends on this node's copy.
     fn may_corrupt(&self, replicas: &ReplicaLocator, node: usize, key: &RecordKey) -> bool {
         let dead = &self.node_loss.dead;
-        // Two corrupt replicas of a strong key are a loss of data. Any node may become a replica before it
-        // has repaired its copy or closed its gap.
+        // Two corrupt or dead replicas of a strong key are a loss of data. Any node may become a replica
+        // before it has repaired its copy or closed its gap.
         let mut others = if replicas.is_strong(key.bucket) {
             (0..self.processes.len()).collect()
         } else {
@@ -332,6 +335,7 @@ impl World {
         };
         others.retain(|other| *other != node && !dead.contains(other));
         if dead.contains(&node)
+            || replicas.is_strong(key.bucket) && !self.dead_members().is_empty()
             || !self.has_multiple_owners()
             || !others.iter().all(|other| self.is_intact(*other, key))
         {
@@ -353,6 +357,9 @@ impl World {
     /// Returns whether a node may die permanently although other nodes have lost copies.
     pub(super) fn may_die(&self, node: usize) -> bool {
         let replicas = ReplicaLocator::new(self.rings.newest());
+        if (0..self.processes.len()).any(|it| self.lacks_strong_records(&replicas, it)) {
+            return false;
+        }
         let disk = &self.processes[node].disk;
         let records = disk.readable(Table::Objects).into_iter();
         let records =
@@ -370,6 +377,14 @@ impl World {
                 let stored = format::decode(&key, &bytes).map(|record| record.version_set);
                 self.is_replicated_without(&replicas, node, &key, &stored.unwrap_or_default())
             })
+    }
+
+    /// Returns whether a node has a gap or a corrupt record in a strong bucket. Together with a dead node, it
+    /// may have been the majority that accepted a write.
+    fn lacks_strong_records(&self, replicas: &ReplicaLocator, node: usize) -> bool {
+        let is_strong = |key: &RecordKey| replicas.is_strong(key.bucket);
+        self.corruptions[node].affects_record(self.now, is_strong)
+            || self.processes[node].disk.gaps().iter().any(|it| replicas.affects_strong_bucket(*it))
     }
 
     fn was_corrupted_elsewhere(&self, node: usize, key: &RecordKey) -> bool {
@@ -423,7 +438,7 @@ impl World {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_cluster::TestCluster;
+    use crate::{Options, test_cluster::TestCluster};
 
     #[test]
     fn repeated_block_loss_is_skipped_if_widened_gap_overlaps_gap_of_other_node() {
@@ -434,6 +449,21 @@ mod tests {
         world.lose_range(1, LostTokenRange::new(20, 29));
         assert!(world.may_lose_block(&replicas, 0, block));
         world.lose_range(0, block);
+        assert!(!world.may_lose_block(&replicas, 0, block));
+    }
+
+    #[test]
+    fn dead_member_and_gap_in_strong_bucket_exclude_each_other() {
+        let mut options = Options::fault_free(1);
+        options.strong.clients = 1;
+        let mut cluster = TestCluster::with_options(options);
+        let world = &mut cluster.world;
+        let replicas = ReplicaLocator::new(world.rings.newest());
+        let block = LostTokenRange::new(10, 19);
+        assert!(world.may_die(4) && world.may_lose_block(&replicas, 0, block));
+        world.lose_range(1, LostTokenRange::new(20, 29));
+        assert!(!world.may_die(4));
+        world.kill_permanently(4);
         assert!(!world.may_lose_block(&replicas, 0, block));
     }
 }

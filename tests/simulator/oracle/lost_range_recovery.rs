@@ -82,6 +82,10 @@ impl ReplicaLocator {
         self.catalogue.find_strong_bucket(bucket).is_some()
     }
 
+    pub(crate) fn affects_strong_bucket(&self, gap: LostTokenRange) -> bool {
+        self.catalogue.ids().any(|id| self.is_strong(id) && gap.affects_bucket(id))
+    }
+
     /// Returns whether faults may destroy all copies of the bucket's records.
     pub(crate) fn is_expendable(&self, bucket: BucketId) -> bool {
         self.catalogue.name(bucket).is_some_and(|name| fencing_tokens::BUCKETS.contains(&name))
