@@ -45,6 +45,9 @@ const FULL_REPLICA_REQUESTS: u64 = 60;
 impl World {
     /// Sometimes injects a fault aimed at the ring-change phase that has just begun.
     pub(crate) fn inject_ring_change_faults(&mut self, config: &Arc<ClusterConfig>) {
+        if self.are_faults_paused_for_removal() {
+            return;
+        }
         self.plan_loss_in_phase(config);
         self.stall_change_of_shards(config);
         self.plan_transfer_corruption(config);

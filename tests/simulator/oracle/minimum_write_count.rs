@@ -45,7 +45,8 @@ impl World {
     /// True if a focused run still lacks writes after half of its time limit, and dead members remain.
     ///
     /// Keys may have no quorum until those members are removed, and frequent crashes can prevent the removal
-    /// indefinitely. So random faults pause until it is complete, and writes do not count meanwhile.
+    /// indefinitely. So random faults and those aimed at ring changes pause until it is complete, and writes
+    /// do not count meanwhile.
     pub(crate) fn are_faults_paused_for_removal(&self) -> bool {
         if !self.lacks_writes_at_half_time() {
             return false;
@@ -72,6 +73,8 @@ impl World {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
     use crate::{
         Options,
@@ -92,6 +95,15 @@ mod tests {
         assert!(cluster.world.are_faults_paused_for_removal());
         let digest = cluster.stage(0, &[(NodeChange::Remove, 4)]);
         cluster.ring_request(0, commit(&digest)).expect("a commit");
+        let world = &mut cluster.world;
+        let (config, pending) = (Arc::clone(world.rings.newest()), world.queue.pending());
+        assert_eq!(config.phase, Phase::Moving);
+        (world.faults_on, world.options.classes.ring_phase_faults) = (true, true);
+        for _ in 0..10 {
+            world.inject_ring_change_faults(&config);
+        }
+        assert_eq!(world.queue.pending(), pending, "no fault is aimed at the removal");
+        world.options.classes.ring_phase_faults = false;
         cluster.wait_until_settled();
         assert!(!cluster.world.are_faults_paused_for_removal());
     }
