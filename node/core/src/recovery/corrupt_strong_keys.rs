@@ -56,7 +56,7 @@ pub(crate) struct RecoveryOp {
 }
 
 impl RecoveryOp {
-    /// Starts a recovery. `None` if this node may not vote, or if the other owners are unreachable or too few.
+    /// Starts a recovery. `None` if this node may not vote, or the other owners are unreachable or too few.
     pub(crate) fn start(cx: &mut Cx<'_>, handle: OpHandle, record_key: RecordKey) -> Option<Self> {
         let corruption_id = cx.replica.corruption_id(&record_key)?;
         let owners = cx.cluster.owners(&record_key);
