@@ -119,8 +119,8 @@ fn run(fault: Fault, state: State, engine: &str) {
                 disk.abandon_if_advised(status);
             }
         }
-        if state == State::SecondNode {
-            accept_loss_if_advised(&dev, status);
+        if !has_one_victim {
+            accept_loss_if_advised(&dev, status, nodes);
         }
         if state == State::NodeDead {
             remove_dead_node_if_advised(&dev, status);
@@ -201,11 +201,12 @@ fn poll_status(dev: &DevCluster, what: &str, mut is_done: impl FnMut(&Value) -> 
     });
 }
 
-/// Runs `accept-loss` if advised. Where two gaps overlap, the third replica is not known to be complete.
-fn accept_loss_if_advised(dev: &DevCluster, status: &Value) {
-    for node in ["n1", "n2"] {
+/// Runs `accept-loss` if advised. One intact replica of three cannot prove the state of a strong key, and
+/// nodes that take its range over inherit the loss.
+fn accept_loss_if_advised(dev: &DevCluster, status: &Value, nodes: u16) {
+    for node in (1..=nodes).map(|number| format!("n{number}")) {
         if status.to_string().contains(&format!("accept-loss {node}")) {
-            dev.run(&["accept-loss", node, "--yes"]);
+            dev.run(&["accept-loss", &node, "--yes"]);
         }
     }
 }
