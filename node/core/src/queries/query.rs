@@ -42,7 +42,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     merge_pages::{MergedPages, result_if_copies_agree},
-    query_plan::{QueryPlan, RowMatchOutcome, RowSource},
+    query_plan::{QueryPlan, RecordEntries, RowMatchOutcome, RowSource},
 };
 use crate::{read, strong};
 
@@ -60,6 +60,13 @@ struct CandidateRow {
     needs_get: bool,
     /// The result of reading the record, once it is known.
     read_result: Option<Result<(RowMatchOutcome, GetReply), ErrorBody>>,
+}
+
+impl CandidateRow {
+    /// True if the query has computed this entry for an unindexed record.
+    fn is_computed(&self) -> bool {
+        self.holders.is_empty()
+    }
 }
 
 /// One page of a query, coordinated by this node.
@@ -301,6 +308,8 @@ impl QueryOp {
 
     /// Makes the union of the owners' rows the candidates.
     fn merge_rows_into_candidates(&mut self, cx: &Cx<'_>) {
+        // Skip the numbers of gets that a shortened round has left behind.
+        self.taken = self.taken.max(self.next_to_read);
         let pages = self.pages.take_responses();
         let merged = MergedPages::from_pages(
             pages.iter().map(|(node, page)| (*node, page)),
@@ -467,10 +476,10 @@ impl QueryOp {
         cx: &mut Cx<'_>,
         number: usize,
         response: Response,
-    ) -> Result<(), ErrorBody> {
+    ) -> Result<StepOutcome, ErrorBody> {
         let at = number.checked_sub(self.taken).filter(|at| *at < self.candidates.len());
         let Some(at) = at else {
-            return Ok(());
+            return Ok(self.next_wakeup());
         };
         if let Response::Got(got) = response {
             if self.plan.markers.is_none() {
@@ -482,7 +491,7 @@ impl QueryOp {
         } else {
             return Err(ErrorBody::new(ErrorCode::Internal, "unexpected response type for a get"));
         }
-        Ok(())
+        self.fill_page(cx)
     }
 
     /// Judges the candidate at `at`, and all later ones of the same record, by the values that were read.
@@ -520,6 +529,29 @@ impl QueryOp {
             let outcome = entries.match_row(&row.store_key);
             row.read_result = Some(Ok((outcome, got.take().unwrap_or_default())));
         }
+        self.move_stale_computed_entry(&record, &entries);
+    }
+
+    /// Gives an unindexed record its next matching entry, if a write has removed the term of the computed
+    /// one. That entry stood for all its terms. The round ends there, so that the next one can take the new
+    /// entry in order.
+    fn move_stale_computed_entry(&mut self, record: &RecordKey, entries: &RecordEntries) {
+        let is_stale = |row: &CandidateRow| {
+            row.is_computed()
+                && row.record == *record
+                && entries.match_row(&row.store_key) == RowMatchOutcome::Stale
+        };
+        let Some(at) = self.candidates.iter().position(is_stale) else {
+            return;
+        };
+        let stale = self.candidates[at].store_key.clone();
+        let Some(next) = entries.match_after(&stale, self.plan.order) else {
+            return;
+        };
+        self.computed_entries.insert(next, record.clone());
+        let postponed = self.candidates.drain(at + 1..).filter(CandidateRow::is_computed);
+        self.computed_entries.extend(postponed.map(|row| (row.store_key, row.record)));
+        self.round_last_key = Some(stale);
     }
 
     fn report_stale_entries(&mut self, cx: &mut Cx<'_>) {
@@ -613,8 +645,7 @@ impl QueryOp {
                 None => {}
             },
             Input::Notice(LocalWorkResult::ReadResponse(number, response)) => {
-                self.on_candidate_read(cx, number, *response)?;
-                return self.fill_page(cx);
+                return self.on_candidate_read(cx, number, *response);
             }
             Input::Timeout => self.on_timeout(cx)?,
             Input::ConfigChanged => {

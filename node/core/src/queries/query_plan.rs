@@ -260,6 +260,16 @@ impl RecordEntries {
             Some(_) => RowMatchOutcome::Skip,
         }
     }
+
+    /// Returns the first entry after `store_key` that is a hit.
+    pub(super) fn match_after(&self, store_key: &[u8], order: ScanOrder) -> Option<Bytes> {
+        let entries = self.prefixes.keys().map(|prefix| [&prefix[..], &self.record_key].concat());
+        entries
+            .filter(|entry| order.compare(entry, store_key).is_gt())
+            .filter(|entry| self.match_row(entry) == RowMatchOutcome::Hit)
+            .min_by(|a, b| order.compare(a, b))
+            .map(Bytes::from)
+    }
 }
 
 /// What a query does with a record that it has read.

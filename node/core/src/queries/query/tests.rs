@@ -225,3 +225,37 @@ fn index_query_finds_item_indexed_on_one_replica_and_reports_stale_entries() {
     });
     assert_eq!(reports, [(read.to, vec![stale])]);
 }
+
+#[test]
+fn index_query_finds_unindexed_item_that_loses_its_first_term_meanwhile() {
+    for (reverse, lost, expected) in [(false, "a", "cmx"), (true, "z", "xmc")] {
+        let mut fixture = with_items("cx");
+        fixture.node.shared.cluster.limits.index_bytes_max = 0;
+        let put = |fixture: &mut Fixture, terms: &[&str], context| {
+            let put = fixture.put("key", |write| {
+                BUCKET.clone_into(&mut write.bucket);
+                write.sort = Some("m".into());
+                write.value = Some(format!(r#"{{"t":{terms:?}}}"#).into());
+                write.context = context;
+            });
+            for (from, id) in fixture.take_replicate_messages() {
+                fixture.ack_durable(from, id);
+            }
+            fixture.expect_written(put).context.clone()
+        };
+        let context = put(&mut fixture, &[lost, "m"], None);
+        let page = query(&mut fixture, |request| {
+            use_index(request);
+            request.reverse = reverse;
+        });
+        // The first round finds the marker, and reads its record.
+        reply(&mut fixture, |_| {});
+        respond_to_fetches(&mut fixture);
+        put(&mut fixture, &["m"], context.into());
+        for _ in 0..2 {
+            reply(&mut fixture, |_| {});
+            respond_to_fetches(&mut fixture);
+        }
+        assert_eq!(sort_keys(&fixture, page), expected);
+    }
+}
