@@ -195,7 +195,7 @@ impl BulkRecord {
         self.to_listed_line(false)
     }
 
-    /// Like [`to_line`](Self::to_line), but an item of a sorted bucket has even an empty sort key.
+    /// Like `to_line`, but an item of a sorted bucket has even an empty sort key.
     pub fn to_listed_line(&self, is_sorted: bool) -> Vec<u8> {
         let siblings = self.siblings.iter().map(|sibling| SiblingJsonView {
             value: ValueView::new(&sibling.value),
