@@ -320,7 +320,7 @@ impl ByteLease {
         }
     }
 
-    /// Like [`grow_to_at_least`](Self::grow_to_at_least), but returns false instead of reserving the
+    /// Like `grow_to_at_least`, but returns false instead of reserving the
     /// remainder.
     pub fn try_grow_to_at_least(&mut self, arrived: usize) -> bool {
         let more = arrived.saturating_sub(self.bytes);

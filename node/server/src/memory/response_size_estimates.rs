@@ -68,7 +68,7 @@ impl BucketEstimateIndex {
     }
 }
 
-/// The mean bytes of the stored data in recent responses, by bucket and [`ResponseKind`].
+/// The mean bytes of the stored data in recent responses, by bucket and `ResponseKind`.
 #[derive(Debug)]
 pub struct ResponseSizeEstimates(Vec<[AtomicUsize; 3]>);
 

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A stream that makes no progress for this long, while it occupies memory, loses its connection.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// How far a large request may fall behind [`UPLOAD_BYTES_PER_SECOND_MIN`]. It occupies memory meanwhile.
+/// How far a large request may fall behind `UPLOAD_BYTES_PER_SECOND_MIN`. It occupies memory meanwhile.
 pub const LARGE_FRAME_TIMEOUT: Duration = Duration::from_mins(1);
 /// A request that keeps arriving at this rate is never cut off.
 const UPLOAD_BYTES_PER_SECOND_MIN: u32 = 8 << 10;
