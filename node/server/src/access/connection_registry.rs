@@ -220,7 +220,7 @@ impl ConnectionHandle {
         self.registry.lock_table()
     }
 
-    /// Sets or replaces the connection's user, and returns the `access_ended` token. Fails if the
+    /// Sets or replaces the connection's user, and returns a token that ends with its access. Fails if the
     /// port is full and the user already has a fair share of it. Never fails for a cluster member.
     #[expect(clippy::missing_panics_doc, reason = "only a broken invariant panics")]
     pub fn set_authenticated_user(&self, user: Arc<User>) -> Result<CancellationToken, PortFull> {
